@@ -1,4 +1,4 @@
-# The gateway, the node agent, the Kafka companion and the example function, without a shell and, but for the agent, without root.
+# The gateway, the node agent, the Kafka connector and the example function, without a shell and, but for the agent, without root.
 # From the repository's root (`cargo xtask image` makes the same images without Docker):
 #   docker build --file deploy/docker/Dockerfile --target slimfaas --tag slimfaas .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-agent --tag slimfaas-agent .
@@ -11,7 +11,7 @@ COPY . .
 RUN cargo xtask dist slimfaas slimfaas-agent \
     && strip --strip-debug target/dist/slimfaas target/dist/slimfaas-agent
 
-# The companion needs Kafka's client, which is C and uses OpenSSL.
+# The connector needs Kafka's client, which is C and uses OpenSSL.
 FROM rust:1.95-slim-bookworm AS build-kafka
 RUN apt-get update && apt-get install --yes --no-install-recommends g++ libssl-dev make pkg-config
 WORKDIR /source
@@ -19,7 +19,7 @@ COPY . .
 RUN cargo build --profile dist --locked --package slimfaas-gateway --features kafka --bin slimfaas-kafka \
     && strip --strip-debug target/dist/slimfaas-kafka
 
-# The kernel programs need a compiler of their own, which Debian has.
+# The eBPF programs need a compiler of their own, which Debian has.
 FROM rust:1.95-slim-bookworm AS programs
 RUN apt-get update && apt-get install --yes --no-install-recommends rustc-web libstd-rust-web-dev-bpf llvm-22-dev \
     libpolly-22-dev libzstd-dev zlib1g-dev g++
@@ -37,7 +37,7 @@ CMD ["run"]
 
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas-kafka
 COPY --from=build-kafka /source/target/dist/slimfaas-kafka /usr/bin/slimfaas-kafka
-LABEL org.opencontainers.image.title="SlimFaas Kafka companion" org.opencontainers.image.licenses="MIT"
+LABEL org.opencontainers.image.title="SlimFaas Kafka connector" org.opencontainers.image.licenses="MIT"
 EXPOSE 9090
 ENTRYPOINT ["/usr/bin/slimfaas-kafka"]
 

@@ -33,7 +33,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: >-
-              A stored request for {{ $labels.namespace }}/{{ $labels.function }} has waited for
+              A queued request for {{ $labels.namespace }}/{{ $labels.function }} has waited for
               {{ $value | humanizeDuration }}.
             runbook: >-
               Check on the dashboard's page Queues that the queue is not paused and that the function starts; then
@@ -48,7 +48,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: >-
-              Stored requests for {{ $labels.namespace }}/{{ $labels.function }} failed for the last time; there are
+              Queued requests for {{ $labels.namespace }}/{{ $labels.function }} failed for the last time; there are
               {{ $value }} dead letters.
             runbook: >-
               The dashboard's page Queues shows the status of each attempt; correct the function, then replay or delete

@@ -303,7 +303,7 @@ record! {
     }
 }
 
-/// Further counters of the kernel programs. In the map they follow those of `policy::GuardOutcome`.
+/// Further counters of the eBPF programs. In the map they follow those of `policy::GuardOutcome`.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Counter {

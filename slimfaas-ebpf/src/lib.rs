@@ -1,7 +1,7 @@
-//! What the kernel programs share with the agent and the gateway, and all decisions of the kernel programs.
+//! What the eBPF programs share with the agent and the gateway, and all decisions of the eBPF programs.
 //!
 //! `contract` defines the data that crosses between kernel and user space. The other modules are pure functions, tested
-//! on the host and called by the kernel programs, which contain no policy of their own. Nothing here allocates, does
+//! on the host and called by the eBPF programs, which contain no policy of their own. Nothing here allocates, does
 //! I/O or can panic.
 
 #![no_std]

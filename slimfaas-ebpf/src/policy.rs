@@ -1,4 +1,4 @@
-//! Decides which callers are trusted, and which may connect to a guarded port. Pure: the kernel programs look up the
+//! Decides which callers are trusted, and which may connect to a guarded port. Pure: the eBPF programs look up the
 //! arguments and apply the results.
 
 use crate::contract::{

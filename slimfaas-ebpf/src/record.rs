@@ -1,6 +1,6 @@
 //! A macro for structures that kernel and user space share. The compiler checks their layout.
 
-/// A fixed-size field of a record. Only user space converts records to bytes; the kernel programs use them in place.
+/// A fixed-size field of a record. Only user space converts records to bytes; the eBPF programs use them in place.
 #[cfg(not(target_arch = "bpf"))]
 pub(crate) trait RecordField: Copy {
     fn store(self, out: &mut [u8]);

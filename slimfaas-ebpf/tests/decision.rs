@@ -1,5 +1,5 @@
 //! Compares the complete decision about a packet to a guarded port with a simple model, for a million packets of
-//! attackers and ordinary clients. The functions under test are those that the kernel programs call.
+//! attackers and ordinary clients. The functions under test are those that the eBPF programs call.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -98,12 +98,12 @@ fn name(number: usize) -> String {
     format!("function-{number}")
 }
 
-async fn spawn_queue_worker(folder: &Path, table: &Arc<Table>) -> Result<()> {
+async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     let peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
     let (store, running, effects) = Store::open(StoreOptions {
         name: Arc::clone(&name),
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         backend: None,
         writer: DiskWriter::Thread,
         transport: Arc::new(NoPeers),
@@ -115,14 +115,8 @@ async fn spawn_queue_worker(folder: &Path, table: &Arc<Table>) -> Result<()> {
     .await?;
     tokio::spawn(running.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
-    let options = bodies::BodiesOptions {
-        name,
-        folder: folder.join("bodies"),
-        reserve: 0,
-        store: store.clone(),
-        client: None,
-        peers,
-    };
+    let options =
+        bodies::BodiesOptions { name, dir: dir.join("bodies"), reserve: 0, store: store.clone(), client: None, peers };
     let bodies = Bodies::open(options)?.0;
     let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Quiet), Vec::new(), Arc::default());
     tokio::spawn(async move {
@@ -157,8 +151,8 @@ async fn measure(functions: usize) -> Result<()> {
     let wake = WakeHandle::default();
     let scaler = Scaler::new(Arc::clone(&table), cluster, Arc::new(Quiet), Authority::sole(), wake.clone(), false);
     tokio::spawn(scaler.run(std::future::pending()));
-    let folder = tempfile::tempdir()?;
-    spawn_queue_worker(folder.path(), &table).await?;
+    let dir = tempfile::tempdir()?;
+    spawn_queue_worker(dir.path(), &table).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
 
     let idle = cpu_per(|_| {}).await?;

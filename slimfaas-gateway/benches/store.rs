@@ -2,7 +2,7 @@
 //!
 //! `cargo bench --bench store`, or `-- million` for a queue of a million elements. All nodes are in this process, each
 //! with its own file, on a network that costs nothing: what remains is disk, Raft and the state machine. Files lie in
-//! the folder that TMPDIR names; a memory file system would make every figure a lie.
+//! the directory that TMPDIR names; a memory file system would make every figure a lie.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -19,8 +19,8 @@ use slimfaas_gateway::clock;
 use slimfaas_gateway::model::function::FunctionId;
 use slimfaas_gateway::model::peer::Peer;
 use slimfaas_gateway::state::queue::command::{Command, Enqueue, Reply};
-use slimfaas_gateway::state::queue::element::{AttemptEnd, ElementId, Policy, RequestLocation};
-use slimfaas_gateway::state::queue::request::{ElementBody, StoredHead};
+use slimfaas_gateway::state::queue::element::{AttemptEnd, Policy, RequestId, RequestLocation};
+use slimfaas_gateway::state::queue::request::{QueuedBody, StoredHead};
 use slimfaas_gateway::store::transport::{Calling, Lane, Transport, TransportError};
 use slimfaas_gateway::store::{DiskWriter, Effect, Effects, LOG_BYTES, Store, StoreOptions};
 use tokio::sync::watch;
@@ -53,7 +53,7 @@ struct Cluster {
     _tasks: JoinSet<()>,
 }
 
-async fn cluster(folder: &Path, count: u16) -> Result<Cluster> {
+async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
     let net = Arc::new(Net::default());
     let peers: Arc<[Peer]> = (1..=count)
         .map(|port| Peer {
@@ -65,11 +65,11 @@ async fn cluster(folder: &Path, count: u16) -> Result<Cluster> {
     let listed = watch::Sender::new(Arc::clone(&peers));
     let mut cluster = Cluster { stores: Vec::new(), effects: Vec::new(), _tasks: JoinSet::new() };
     for peer in peers.iter() {
-        let folder = folder.join(&*peer.name);
-        std::fs::create_dir_all(&folder)?;
+        let dir = dir.join(&*peer.name);
+        std::fs::create_dir_all(&dir)?;
         let options = StoreOptions {
             name: Arc::clone(&peer.name),
-            folder,
+            dir,
             backend: None,
             writer: DiskWriter::Thread,
             transport: Arc::new(Port(Arc::clone(&net))),
@@ -94,7 +94,7 @@ async fn cluster(folder: &Path, count: u16) -> Result<Cluster> {
 
 fn enqueue(id: u64) -> Command {
     let head = StoredHead::new("POST", "/orders?customer=17", &[("content-type", b"application/json")]);
-    let body = ElementBody::Inline(Bytes::from(vec![b'x'; BODY_BYTES]));
+    let body = QueuedBody::Inline(Bytes::from(vec![b'x'; BODY_BYTES]));
     let policy =
         Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 4000, 8000], retry_statuses: vec![500, 502, 503] };
     Command::Enqueue(Enqueue {
@@ -107,16 +107,16 @@ fn enqueue(id: u64) -> Command {
     })
 }
 
-fn new_id(number: u64) -> ElementId {
+fn new_id(number: u64) -> RequestId {
     let millis = u64::try_from(clock::utc().timestamp_millis()).unwrap_or(0);
     let mut entropy = [0; 10];
     entropy[2..].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
-    ElementId::new(millis, entropy)
+    RequestId::new(millis, entropy)
 }
 
 /// The disk's own time for one write and sync.
-fn disk(folder: &Path) -> io::Result<Histogram<u64>> {
-    let file = std::fs::File::create(folder.join("sync"))?;
+fn disk(dir: &Path) -> io::Result<Histogram<u64>> {
+    let file = std::fs::File::create(dir.join("sync"))?;
     file.set_len(16 << 20)?;
     file.write_all_at(&vec![0; 16 << 20], 0)?;
     file.sync_data()?;
@@ -181,19 +181,17 @@ fn line(out: &mut impl Write, what: &str, rate: Option<f64>, times: &Histogram<u
     writeln!(out, "| {what} | {rate} | {:.2} | {:.2} | {max:.2} |", at(0.5), at(0.99))
 }
 
-async fn table(folder: &Path) -> Result<()> {
+async fn table(dir: &Path) -> Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "| | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|")?;
-    line(&mut out, "this disk, 4 KiB and fdatasync", None, &disk(folder)?)?;
+    line(&mut out, "this disk, 4 KiB and fdatasync", None, &disk(dir)?)?;
     let number = |at| std::env::args().nth(at).and_then(|text| text.parse::<u64>().ok());
     let seconds = number(1).unwrap_or(5);
     for nodes in [1, 3].into_iter().filter(|nodes| number(2).is_none_or(|only| only == u64::from(*nodes))) {
-        let folder = folder.join(format!("of-{nodes}"));
-        let cluster = cluster(&folder, nodes).await?;
-        let limits = slimfaas_gateway::state::queue::command::ElementLimits {
-            function_elements: u64::MAX,
-            ..Default::default()
-        };
+        let dir = dir.join(format!("of-{nodes}"));
+        let cluster = cluster(&dir, nodes).await?;
+        let limits =
+            slimfaas_gateway::state::queue::command::QueueQuota { function_elements: u64::MAX, ..Default::default() };
         cluster.stores[0].propose(Command::Limits(limits), TIMEOUT).await?;
         let next = Arc::new(AtomicU64::new(0));
         let chosen = |callers: &usize| number(3).is_none_or(|only| only == *callers as u64);
@@ -217,7 +215,7 @@ async fn table(folder: &Path) -> Result<()> {
             )?;
         }
     }
-    line(&mut out, "this disk, 4 KiB and fdatasync", None, &disk(folder)?)?;
+    line(&mut out, "this disk, 4 KiB and fdatasync", None, &disk(dir)?)?;
     Ok(())
 }
 
@@ -237,12 +235,12 @@ fn cpu_seconds() -> Result<f64> {
     Ok(ticks / 100.0)
 }
 
-async fn million(folder: &Path) -> Result<()> {
+async fn million(dir: &Path) -> Result<()> {
     let mut out = io::stdout().lock();
-    let mut cluster = cluster(&folder.join("million"), 1).await?;
+    let mut cluster = cluster(&dir.join("million"), 1).await?;
     let store = cluster.stores[0].clone();
     let limits =
-        slimfaas_gateway::state::queue::command::ElementLimits { function_elements: u64::MAX, ..Default::default() };
+        slimfaas_gateway::state::queue::command::QueueQuota { function_elements: u64::MAX, ..Default::default() };
     store.propose(Command::Limits(limits), TIMEOUT).await?;
     let next = Arc::new(AtomicU64::new(0));
     writeln!(out, "| elements | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|")?;
@@ -259,7 +257,7 @@ async fn million(folder: &Path) -> Result<()> {
     }
     let (rate, times) = load(&cluster.stores, 1, Duration::from_secs(3), &next).await?;
     line(&mut out, "one caller at the end", Some(rate), &times)?;
-    let size = |file: &str| std::fs::metadata(folder.join("million/node-1").join(file)).map(|file| file.len());
+    let size = |file: &str| std::fs::metadata(dir.join("million/node-1").join(file)).map(|file| file.len());
     let size = (size("store.redb")? + size("store.log")?) >> 20;
     writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident()?)?;
     let began = clock::now();
@@ -287,8 +285,8 @@ async fn million(folder: &Path) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let is_million = std::env::args().any(|argument| argument == "million");
-    runtime.block_on(async { if is_million { million(folder.path()).await } else { table(folder.path()).await } })
+    runtime.block_on(async { if is_million { million(dir.path()).await } else { table(dir.path()).await } })
 }

@@ -165,7 +165,7 @@ impl OwnRoutes for Api {
     fn answer_job<'a>(&'a self, call: JobCall<'a>) -> LocalBoxFuture<'a, Response<Body>> {
         Box::pin(async move {
             let answer = match &self.jobs {
-                // Jobs exist, but the store is damaged.
+                // Jobs exist, but the store is corrupt.
                 None if self.readiness.impairment().is_some() => Err(Rejection::QueueUnavailable),
                 jobs => jobs::answer(jobs.as_ref(), &self.logs, &self.reads, call).await,
             };
@@ -183,7 +183,7 @@ impl OwnRoutes for Api {
     fn answer_operator<'a>(&'a self, route: OperatorRoute<'a>) -> LocalBoxFuture<'a, Response<Body>> {
         Box::pin(async move {
             let answer = match route {
-                OperatorRoute::Element(id) => queue::find_anywhere(self.store.as_ref(), &self.reads, id).await,
+                OperatorRoute::QueuedRequest(id) => queue::find_anywhere(self.store.as_ref(), &self.reads, id).await,
                 OperatorRoute::Logs { name, query } => match self.table.view().route(name).cloned() {
                     Some(function) => logs::answer(&self.cluster, &self.logs, &function.id, query).await,
                     None => Err(Rejection::NotFound),

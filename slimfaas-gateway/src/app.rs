@@ -243,8 +243,8 @@ impl App {
             workers.spawn("tokens", Arc::clone(token).follow(control_watch.named("tokens")).map(Ok));
         }
         let store = self.asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone());
-        let (cluster, folder) = (self.source.cluster, self.config.store_directory.clone());
-        let history = self.history.run(cluster, store, folder, control_watch.named("history"));
+        let (cluster, dir) = (self.source.cluster, self.config.store_directory.clone());
+        let history = self.history.run(cluster, store, dir, control_watch.named("history"));
         workers.spawn("history", history.map(Ok));
         // Streams that would never end by themselves end with the traffic.
         workers.spawn("status", self.status.run(traffic_watch.named("status")).map(Ok));
@@ -295,7 +295,7 @@ impl App {
     }
 }
 
-/// `None`: there is no store, or it is damaged.
+/// `None`: there is no store, or it is corrupt.
 async fn open_store(
     config: &Config,
     table: &Arc<Table>,
@@ -303,18 +303,18 @@ async fn open_store(
     readiness: &Readiness,
     metrics: &Metrics,
 ) -> Result<Option<Asynchronous>, BuildError> {
-    let Some(folder) = config.store_directory.clone() else { return Ok(None) };
-    match Asynchronous::open(config, folder, table, channel).await {
+    let Some(dir) = config.store_directory.clone() else { return Ok(None) };
+    match Asynchronous::open(config, dir, table, channel).await {
         Ok(asynchronous) => {
             let documents = Arc::clone(&asynchronous.documents);
             metrics.add_budget("api_documents", move || documents.budget())?;
             Ok(Some(asynchronous))
         }
         // Synchronous calls need no store.
-        Err(AsynchronousError::Store(error @ StoreError::Damaged(_))) => {
+        Err(AsynchronousError::Store(error @ StoreError::Corrupt(_))) => {
             tracing::error!(%error, "failed to open the store; asynchronous calls and jobs are unavailable");
-            readiness.impair(Some(asynchronous::DAMAGED));
-            metrics.add_damaged_store()?;
+            readiness.impair(Some(asynchronous::CORRUPT));
+            metrics.add_corrupt_store()?;
             Ok(None)
         }
         Err(error) => Err(error.into()),

@@ -5,10 +5,10 @@
 //! body's digest; then the client gets 202. So the loss of any minority of nodes leaves a node with both the element
 //! and its body. Voters are determined at the end of the upload, and copies are counted by disk.
 //!
-//! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A missing or damaged file
+//! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A missing or corrupt file
 //! is first fetched from a peer.
 //!
-//! **Upkeep** (`upkeep`). Every half minute a node compares its folder with the state. It fetches the bodies that it
+//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the bodies that it
 //! lacks, and removes files without an element that are older than a quarter of an hour: a body is older than its
 //! element. Before that it waits until its state includes everything that the cluster acknowledged.
 //!
@@ -16,10 +16,10 @@
 //! stored, the body is left to the sweep. Incomplete files never have an element's name, and are removed at the next
 //! start. A full or failing disk only stops uploads.
 
+mod dir;
 mod fetch;
-mod folder;
+mod maintenance;
 mod serve;
-mod upkeep;
 mod upload;
 mod wire;
 
@@ -34,14 +34,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
+use self::dir::Directory;
 pub use self::fetch::Missing;
-use self::folder::Folder;
 use self::serve::{BodyReads, BodyWrites, IncomingBody};
 pub use self::upload::{StoredBody, Upload, UploadError};
 use crate::model::peer::Peer;
 use crate::model::stats::BodyState;
 use crate::peer::{PeerClient, PeerService};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 use crate::store::Store;
 use crate::workers;
@@ -56,7 +56,7 @@ pub struct BodiesOptions {
     /// As the peers list this node.
     pub name: Arc<str>,
     /// Of this process alone; created if it does not exist.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Bytes of the disk that bodies leave free.
     pub reserve: u64,
     pub store: Store,
@@ -70,16 +70,16 @@ pub struct BodiesOptions {
 #[derive(Clone)]
 pub struct Bodies(Arc<BodiesShared>);
 
-/// Runs uploads and the upkeep.
+/// Runs uploads and the maintenance.
 pub struct BodiesWorker {
     shared: Arc<BodiesShared>,
     uploads: mpsc::UnboundedReceiver<upload::UploadTask>,
-    releases: mpsc::UnboundedReceiver<ElementId>,
+    releases: mpsc::UnboundedReceiver<RequestId>,
 }
 
 struct BodiesShared {
     name: Arc<str>,
-    folder: Arc<Folder>,
+    dir: Arc<Directory>,
     store: Store,
     client: Option<PeerClient>,
     peers: watch::Receiver<Arc<[Peer]>>,
@@ -87,11 +87,11 @@ struct BodiesShared {
     /// Bounded by `permits`.
     uploads: mpsc::UnboundedSender<upload::UploadTask>,
     /// Bounded by the number of files.
-    releases: mpsc::UnboundedSender<ElementId>,
+    releases: mpsc::UnboundedSender<RequestId>,
     /// Bodies that peers are sending.
-    incoming: Mutex<BTreeMap<ElementId, Arc<IncomingBody>>>,
+    incoming: Mutex<BTreeMap<RequestId, Arc<IncomingBody>>>,
     /// Bodies that this node is fetching, each once.
-    fetching: Mutex<BTreeSet<ElementId>>,
+    fetching: Mutex<BTreeSet<RequestId>>,
     /// Notified when a body has arrived, or has failed to.
     settled: Notify,
     /// Notified when there may be bodies to fetch.
@@ -102,15 +102,15 @@ struct BodiesShared {
 }
 
 impl Bodies {
-    /// Opens the folder, and removes a former process's incomplete files. Blocks.
+    /// Opens the directory, and removes a former process's incomplete files. Blocks.
     pub fn open(options: BodiesOptions) -> io::Result<(Self, BodiesWorker)> {
-        let folder = Arc::new(Folder::open(options.folder, options.reserve)?);
-        let room = AtomicU64::new(folder.room()?);
+        let dir = Arc::new(Directory::open(options.dir, options.reserve)?);
+        let room = AtomicU64::new(dir.room()?);
         let (uploads, uploads_out) = mpsc::unbounded_channel();
         let (releases, releases_out) = mpsc::unbounded_channel();
         let shared = Arc::new(BodiesShared {
             name: options.name,
-            folder,
+            dir,
             store: options.store,
             client: options.client,
             peers: options.peers,
@@ -143,35 +143,35 @@ impl Bodies {
     }
 
     /// Begins to store the body of a new element. `declared`: its length, if the client has sent one.
-    pub async fn upload(&self, id: ElementId, declared: Option<u64>) -> Result<Upload, UploadError> {
+    pub async fn upload(&self, id: RequestId, declared: Option<u64>) -> Result<Upload, UploadError> {
         upload::begin(&self.0, id, declared).await
     }
 
     /// The verified body of an element, fetched from a peer if necessary.
-    pub async fn open_file(&self, id: ElementId, file: BodyFile) -> Result<std::fs::File, Missing> {
+    pub async fn open_file(&self, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
         fetch::open(&self.0, id, file).await
     }
 
     /// Removes the body of an element that is done.
-    pub fn release(&self, id: ElementId) {
+    pub fn release(&self, id: RequestId) {
         // After the worker has stopped, the next process's sweep removes it.
         let _stopped = self.0.releases.send(id).is_err();
     }
 
-    /// Fetches all bodies of stored requests that this node lacks and another one has.
+    /// Fetches all bodies of queued requests that this node lacks and another one has.
     pub async fn fetch_all(&self) {
-        upkeep::fetch_all(&self.0).await;
+        maintenance::fetch_all(&self.0).await;
     }
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
     pub async fn hand_over(&self, limit: Duration) {
-        if tokio::time::timeout(limit, upkeep::hand_over(&self.0)).await.is_err() {
-            tracing::warn!("handover timeout exceeded; some peers lack bodies of stored requests");
+        if tokio::time::timeout(limit, maintenance::hand_over(&self.0)).await.is_err() {
+            tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
         }
     }
 
     pub fn state(&self) -> BodyState {
-        let (files, bytes) = self.0.folder.totals();
+        let (files, bytes) = self.0.dir.totals();
         self.0.stats.state(files, bytes)
     }
 }
@@ -181,7 +181,7 @@ impl BodiesWorker {
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let Self { shared, uploads: mut begun, mut releases } = self;
         let mut tasks = JoinSet::new();
-        tasks.spawn(upkeep::run(Arc::clone(&shared)));
+        tasks.spawn(maintenance::run(Arc::clone(&shared)));
         let of = Arc::clone(&shared);
         tasks.spawn(async move {
             while let Some(id) = releases.recv().await {
@@ -223,20 +223,20 @@ impl BodiesShared {
         self.store.me().node
     }
 
-    /// Does blocking work with the folder.
+    /// Does blocking work with the directory.
     async fn on_disk<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Arc<Folder>) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let folder = Arc::clone(&self.folder);
-        blocking(move || work(&folder)).await
+        let dir = Arc::clone(&self.dir);
+        blocking(move || work(&dir)).await
     }
 
-    async fn release(&self, id: ElementId) {
+    async fn release(&self, id: RequestId) {
         let incoming = self.incoming.lock().remove(&id);
-        let removed = self.on_disk(move |folder| {
+        let removed = self.on_disk(move |dir| {
             drop(incoming);
-            folder.remove(id)
+            dir.remove(id)
         });
         if let Err(error) = removed.await {
             tracing::warn!(element = %id, %error, "failed to remove a request body; will retry");
@@ -248,7 +248,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
-/// Why an upload did not become a stored request.
+/// Why an upload did not become a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UploadFailure {
     /// The client closed the connection, or the request was rejected.
@@ -279,7 +279,7 @@ struct BodyStats {
     failures: [AtomicU64; UploadFailure::ALL.len()],
     /// Fetched from a peer.
     repaired: AtomicU64,
-    damaged: AtomicU64,
+    corrupt: AtomicU64,
     /// Removed because no element named them.
     swept: AtomicU64,
     /// Bodies that this node lacks, as of the last comparison.
@@ -303,7 +303,7 @@ impl BodyStats {
             stored: read(&self.stored),
             refused: failures.map(|((_, name), count)| (*name, read(count))).collect(),
             repaired: read(&self.repaired),
-            damaged: read(&self.damaged),
+            corrupt: read(&self.corrupt),
             swept: read(&self.swept),
         }
     }

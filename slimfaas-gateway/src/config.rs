@@ -188,7 +188,7 @@ pub struct Limits {
     pub idle_upstream_timeout: Duration,
 }
 
-/// Limits of stored requests.
+/// Limits of queued requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QueueLimits {
     /// Of one function. Its dead letters count in the bytes, and not in the number.
@@ -263,7 +263,7 @@ pub enum LogFormat {
 fn check_document(file: &str, text: &str) {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, text).expect("the folder of the document exists");
+        std::fs::write(&path, text).expect("the directory of the document exists");
     }
     let current = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(current == text, "{file} is out of date: run the tests once with UPDATE_DOCS=1");

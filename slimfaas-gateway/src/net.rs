@@ -75,7 +75,7 @@ pub async fn resolve(address: &Address) -> io::Result<SocketAddr> {
     }
 }
 
-/// Whether the node agent's kernel programs identify callers on this node. They answer on any socket, even an
+/// Whether the node agent's eBPF programs identify callers on this node. They answer on any socket, even an
 /// unconnected one.
 pub fn kernel_identifies_callers() -> bool {
     use socket2::{Domain, Socket, Type};

@@ -33,7 +33,7 @@ use crate::store::{Store, StoreError};
 use crate::table::Table;
 use crate::table::view::Function;
 
-/// Merged documents that are kept, for callers with different rights.
+/// Merged documents that are kept, for callers with different permissions.
 const CACHED: usize = 16;
 
 /// Memory of merged documents, those that clients still read included.

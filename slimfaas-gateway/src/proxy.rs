@@ -100,7 +100,7 @@ pub struct Gateway {
     pub admission: Admission,
     pub table: Arc<Table>,
     pub callers: Arc<dyn CallerIndex>,
-    /// Callers as the node agent's kernel programs identify them. Their answer takes precedence over `callers`.
+    /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over `callers`.
     pub identities: Option<Arc<dyn IdentityIndex>>,
     pub wake: Arc<dyn wake::Wake>,
     pub own: Arc<dyn OwnRoutes>,

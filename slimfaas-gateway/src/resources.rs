@@ -47,7 +47,7 @@ fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (_, line) = line.split_once(':')?;
         let (controllers, group) = line.split_once(':')?;
-        let (folder, file) = match controllers {
+        let (dir, file) = match controllers {
             "" => (mounted_at.to_owned(), "memory.max"),
             _ if controllers.split(',').any(|name| name == "memory") => {
                 (mounted_at.join("memory"), "memory.limit_in_bytes")
@@ -56,7 +56,7 @@ fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
         };
         // In a container the path may be the host's, of which only the root is visible here.
         let group = Path::new(group.trim_start_matches('/'));
-        let all = group.ancestors().filter_map(|group| std::fs::read_to_string(folder.join(group).join(file)).ok());
+        let all = group.ancestors().filter_map(|group| std::fs::read_to_string(dir.join(group).join(file)).ok());
         all.filter_map(|text| text.trim().parse().ok()).min()
     });
     limits.min().filter(|limit| *limit < UNLIMITED_MEMORY)

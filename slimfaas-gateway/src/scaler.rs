@@ -285,8 +285,8 @@ impl Scaler {
                 }
             }
         }
-        for circle in self.plan.circles(new_dependencies.iter()) {
-            warn!("dependencies go in a {circle}");
+        for cycle in self.plan.cycles(new_dependencies.iter()) {
+            warn!("dependencies go in a {cycle}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! The replicated state: the queue, the jobs, the functions' API documents, and the batches that were applied, so that none
 //! is applied twice.
 //!
-//! Everything in this folder is pure: each gateway applies the same log entries and gets the same rows in the ordered tables
+//! Everything in this directory is pure: each gateway applies the same log entries and gets the same rows in the ordered tables
 //! of [`tables::Tables`], which `store` implements over its database.
 //!
 //! Reading order: `codec` and `tables`, `entry`, `queue`, `jobs`, `documents`, `snapshot`.
@@ -51,8 +51,8 @@ impl ReplicatedState {
             Self { queue: Queue::load(tables)?, jobs: JobRegistry::load(tables)?, sessions: BTreeMap::new() };
         for row in tables.scan(StateTable::Replies, &[]) {
             let (key, value) = row?;
-            let damaged = || TableError::damaged(StateTable::Replies, &key, "is not a pair of numbers");
-            let (node, number) = unpair(&key).ok_or_else(damaged)?;
+            let corrupt = || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
+            let (node, number) = unpair(&key).ok_or_else(corrupt)?;
             if number == SESSION {
                 state.sessions.insert(node, decode(StateTable::Replies, &key, value)?);
             }
@@ -202,7 +202,7 @@ mod tests {
     use crate::model::function::FunctionId;
     use crate::state::entry::encode_entry;
     use crate::state::queue::command::Enqueue;
-    use crate::state::queue::element::{AttemptEnd, ElementId, PeerRun, Policy, RequestLocation};
+    use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestId, RequestLocation};
     use crate::state::queue::plan;
     use crate::state::tables::tests::MemoryTables;
 
@@ -232,7 +232,7 @@ mod tests {
         let policy = Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() };
         let function = FunctionId::new("demo", "a");
         let (request, place) = (vec![number; 10].into(), RequestLocation::default());
-        Command::Enqueue(Enqueue { id: ElementId([number; 16]), function, policy, request, place, body_file: None })
+        Command::Enqueue(Enqueue { id: RequestId([number; 16]), function, policy, request, place, body_file: None })
     }
 
     fn done() -> BatchReply {
@@ -247,7 +247,7 @@ mod tests {
         machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }]);
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
         let end = AttemptEnd::Status(200);
-        let complete = Command::Complete { element: ElementId([1; 16]), attempt: 1, end };
+        let complete = Command::Complete { element: RequestId([1; 16]), attempt: 1, end };
         assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
         assert_eq!(machine.state.queue.totals(), (0, 0), "the element was not stored again");
@@ -256,19 +256,19 @@ mod tests {
         assert_eq!(machine.tables.count(StateTable::Replies), 2, "the session, and what is not settled");
     }
 
-    /// A node that took them for damage would set aside an intact store.
+    /// A node that took them for corruption would set aside an intact store.
     #[test]
-    fn commands_of_another_version_are_no_damage() {
+    fn commands_of_another_version_are_no_corruption() {
         let mut machine = Machine::default();
         let mut batch = Batch { from: ME, number: 0, settled: 0, commands: vec![Command::Due] }.encode().to_vec();
         *batch.last_mut().unwrap() = 0xff;
         let entry = encode_entry(0, &[batch.into()]);
         let error = machine.state.apply(7, entry, &mut machine.tables, &mut Vec::new()).unwrap_err();
-        assert!(!error.is_damage());
+        assert!(!error.is_corruption());
         assert!(error.to_string().starts_with("log entry 7 has an unknown kind of Command: another version wrote it"));
         machine.tables.put(StateTable::Elements, b"key", &[0xff]).unwrap();
         let read = machine.tables.decoded::<Reply>(StateTable::Elements, b"key");
-        assert!(!read.unwrap_err().is_damage());
+        assert!(!read.unwrap_err().is_corruption());
     }
 
     #[test]
@@ -290,9 +290,9 @@ mod tests {
         let mut machine = Machine::default();
         machine.apply(ME, 0, 0, vec![Command::Due, enqueue(1), enqueue(2)]);
         machine.apply(ME, 0, 0, vec![enqueue(1), enqueue(3)]);
-        machine.apply(ME, 0, 0, vec![Command::Delete(ElementId([2; 16]))]);
+        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
         let request = |tables: &MemoryTables, number: u8| {
-            let id = ElementId([number; 16]);
+            let id = RequestId([number; 16]);
             element(tables, id).unwrap().map(|element| plan::request(tables, id, &element).unwrap())
         };
         let expected = [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
@@ -304,7 +304,7 @@ mod tests {
             assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected, "without entry {index}");
         }
         assert_eq!(machine.tables.count(StateTable::Requests), 2);
-        machine.apply(ME, 0, 0, vec![Command::Delete(ElementId([1; 16]))]);
+        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([1; 16]))]);
         assert_eq!(machine.tables.count(StateTable::Requests), 1);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [`Store::open`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
 //! polled; and the effects of applied commands on this process. This file has the types and the reads, `raft.rs`
-//! everything that needs Raft. `docs/internals/store.md` says in which order to read the folder.
+//! everything that needs Raft. `docs/internals/store.md` says in which order to read the directory.
 
 pub mod private;
 mod raft;
@@ -24,7 +24,7 @@ use crate::state::documents::{self, DocumentTotals};
 use crate::state::jobs::plan as jobs_plan;
 pub use crate::state::jobs::plan::JobsView;
 use crate::state::queue::command::Assignment;
-use crate::state::queue::element::{Element, ElementId, ElementPhase};
+use crate::state::queue::element::{QueuedRequest, RequestId, RequestPhase};
 use crate::state::queue::plan;
 use crate::state::queue::request::BodyFile;
 use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
@@ -32,8 +32,8 @@ use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
 pub struct StoreOptions {
     /// The same after a restart, and unique among the peers.
     pub name: Arc<str>,
-    /// An existing folder of this process alone.
-    pub folder: PathBuf,
+    /// An existing directory of this process alone.
+    pub dir: PathBuf,
     /// Replaces the files, for tests and simulations.
     pub backend: Option<StoreBackend>,
     pub writer: DiskWriter,
@@ -75,11 +75,11 @@ pub enum Effect {
     /// Call the function, then complete the attempt.
     Deliver(AssignedRequest),
     /// The attempt was given up; its result will be ignored.
-    Revoke { element: ElementId, attempt: u32 },
+    Revoke { element: RequestId, attempt: u32 },
     /// Revokes every delivery so far: the cluster had declared this process dead.
     RevokeAll,
     /// The body's file is no longer needed.
-    ReleaseBody { element: ElementId, file: BodyFile },
+    ReleaseBody { element: RequestId, file: BodyFile },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,17 +121,17 @@ pub enum StoreError {
     TooLarge,
     #[error("cannot open the store: {0}")]
     Unopened(String),
-    /// Files are damaged or missing, and there is no peer to restore them from.
-    #[error("the store is damaged: {0}")]
-    Damaged(String),
+    /// Files are corrupt or missing, and there is no peer to restore them from.
+    #[error("the store is corrupt: {0}")]
+    Corrupt(String),
 }
 
 /// An element with its id and function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredElement {
-    pub id: ElementId,
+    pub id: RequestId,
     pub function: FunctionId,
-    pub element: Element,
+    pub element: QueuedRequest,
 }
 
 /// Reads of the state as this node has applied it.
@@ -155,13 +155,13 @@ impl Store {
     }
 
     /// `None`: it never existed, or is done.
-    pub fn element(&self, id: ElementId) -> Result<Option<StoredElement>, StoreError> {
+    pub fn element(&self, id: RequestId) -> Result<Option<StoredElement>, StoreError> {
         let element = self.read(|image| plan::element(image, id))?;
         Ok(element.and_then(|element| self.with_function(id, element)))
     }
 
     /// The request of an element, as `queue::request::StoredRequest` encodes it.
-    pub fn request(&self, id: ElementId) -> Result<Option<Bytes>, StoreError> {
+    pub fn request(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
         self.read(|image| match plan::element(image, id)? {
             Some(element) => plan::request(image, id, &element).map(Some),
             None => Ok(None),
@@ -169,7 +169,7 @@ impl Store {
     }
 
     /// Up to `max` elements whose bodies are files, by id from `from` on. Fewer than `max`: there are no more.
-    pub fn bodies(&self, from: ElementId, max: usize) -> Result<Vec<(ElementId, BodyFile)>, StoreError> {
+    pub fn bodies(&self, from: RequestId, max: usize) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
         self.read(|image| {
             let mut found = Vec::new();
             let mut next = from.0.to_vec();
@@ -185,7 +185,7 @@ impl Store {
     }
 
     /// The file that is the body of an element. `None`: there is no such element, or its body is no file.
-    pub fn body(&self, id: ElementId) -> Result<Option<BodyFile>, StoreError> {
+    pub fn body(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
         let found = self.read(|image| plan::body_from(image, &id.0))?;
         Ok(found.filter(|(found, _)| *found == id).map(|(_, file)| file))
     }
@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// The specification of a run. `None`: it is gone, or has ended.
-    pub fn job_spec(&self, id: ElementId) -> Result<Option<Bytes>, StoreError> {
+    pub fn job_spec(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
         self.read(|image| jobs_plan::spec(image, id))
     }
 
@@ -241,7 +241,7 @@ impl Store {
     }
 
     fn read<T>(&self, read: impl FnOnce(&raft::StateImage) -> Result<T, TableError>) -> Result<T, StoreError> {
-        read(&self.image()?).map_err(|error| self.damaged(&error))
+        read(&self.image()?).map_err(|error| self.corrupt(&error))
     }
 
     /// Elements of one function in the order of an index, with their place in it.
@@ -253,22 +253,22 @@ impl Store {
         from: u64,
         max: usize,
     ) -> Result<Vec<(u64, StoredElement)>, StoreError> {
-        let damaged = |error: TableError| self.damaged(&error);
+        let corrupt = |error: TableError| self.corrupt(&error);
         let mut rows = Vec::new();
         let mut next = Some(from);
         while let Some(at) = next.filter(|_| rows.len() < max) {
-            let Some((key, value)) = image.first(table, &pair(number, at)).map_err(damaged)? else { break };
+            let Some((key, value)) = image.first(table, &pair(number, at)).map_err(corrupt)? else { break };
             let Some((_, order)) = unpair(&key).filter(|(of, _)| *of == number) else { break };
             let Ok(id) = <[u8; 16]>::try_from(&value[..]) else { break };
-            if let Some(element) = plan::element(image, ElementId(id)).map_err(damaged)? {
-                rows.extend(self.with_function(ElementId(id), element).map(|found| (order, found)));
+            if let Some(element) = plan::element(image, RequestId(id)).map_err(corrupt)? {
+                rows.extend(self.with_function(RequestId(id), element).map(|found| (order, found)));
             }
             next = order.checked_add(1);
         }
         Ok(rows)
     }
 
-    fn with_function(&self, id: ElementId, element: Element) -> Option<StoredElement> {
+    fn with_function(&self, id: RequestId, element: QueuedRequest) -> Option<StoredElement> {
         let function = self.function_of(element.function)?;
         Some(StoredElement { id, function, element })
     }
@@ -276,7 +276,7 @@ impl Store {
 
 impl StoredElement {
     pub fn is_dead(&self) -> bool {
-        matches!(self.element.phase, ElementPhase::Dead { .. })
+        matches!(self.element.phase, RequestPhase::Dead { .. })
     }
 }
 

@@ -113,7 +113,7 @@ impl Table {
     }
 
     /// Limits on parallel calls hold over these gateways together from now on. Where this one's part grows, others may be
-    /// using the places: `lending` gets them.
+    /// using the places: `concurrency_limit` gets them.
     pub fn share_limits(&self, gateways: Gateways) {
         self.shares_limits.store(gateways.names().len() > 1, Ordering::Relaxed);
         let mut entries = self.entries.lock();

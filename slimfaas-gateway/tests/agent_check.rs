@@ -33,8 +33,8 @@ fn error_names_missing_programs() {
 
 #[test]
 fn detach_without_pins_removes_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let pins = folder.path().join("slimfaas");
+    let dir = tempfile::tempdir().expect("a directory");
+    let pins = dir.path().join("slimfaas");
     let output = run(&["detach", "--pins", pins.to_str().expect("UTF-8")]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert_eq!(text(&output.stdout), "removed 0 pinned programs and maps\n");

@@ -11,17 +11,17 @@
 mod actor;
 #[path = "identity/by_address.rs"]
 mod by_address;
+#[path = "../tests/kernel/fixture.rs"]
+mod fixture;
 #[path = "../tests/kernel/network.rs"]
 mod network;
-#[path = "../tests/kernel/site.rs"]
-mod site;
 
 use anyhow::Result;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags};
 
 use actor::Actor;
+use fixture::{FUNCTION, Fixture, Node, Pod, SHOP, with_fixture};
 use network::Network;
-use site::{FUNCTION, Node, Pod, SHOP, Site, on_site};
 
 const WEB: Identity = Identity(600);
 const ROUNDS: usize = 40;
@@ -105,10 +105,10 @@ fn main() -> Result<()> {
 }
 
 fn measure_kernel() {
-    on_site("bench", |site| {
-        let (one, two) = (site.network("one")?, site.network("two")?);
+    with_fixture("bench", |fixture| {
+        let (one, two) = (fixture.network("one")?, fixture.network("two")?);
         one.connect("sfbench", &["10.77.0.1/24"], &two, &["10.77.0.2/24"])?;
-        let mut variants = variants(site, &one, &two)?;
+        let mut variants = variants(fixture, &one, &two)?;
         let nodes = &variants.0;
         for _ in 0..ROUNDS {
             variants.1.iter_mut().try_for_each(Variant::measure)?;
@@ -121,12 +121,12 @@ fn measure_kernel() {
 }
 
 /// Also returns the nodes, since dropping them detaches the programs.
-fn variants(site: &Site, one: &Network, two: &Network) -> Result<(Vec<Node>, Vec<Variant>)> {
+fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node>, Vec<Variant>)> {
     let loopback = Way { from: one, to: one, ip: "127.0.0.1", listen: "listen" };
     let cable = Way { from: one, to: two, ip: "10.77.0.2", listen: "listen" };
     let [plain, plain_cable] = [loopback, cable].map(|way| Way { listen: "listen-plainly", ..way });
-    let mut bare = site.bare_node("bare", None)?;
-    let mut node = site.node("node")?;
+    let mut bare = fixture.bare_node("bare", None)?;
+    let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
     let (bare_client, bare_server) = (bare.pod("client", WEB)?, bare.pod("server", FUNCTION)?);
     let unknown = node.unknown_pod("unknown")?;

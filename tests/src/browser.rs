@@ -43,9 +43,8 @@ pub struct Screen {
 /// When there is no browser; the message says how to install one.
 pub fn find() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    let found =
-        PROGRAMS.iter().find_map(|name| folders.iter().map(|folder| folder.join(name)).find(|file| file.is_file()));
+    let dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
+    let found = PROGRAMS.iter().find_map(|name| dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()));
     found.context("there is no Chromium: run cargo xtask tools as root, or install the package chromium")
 }
 

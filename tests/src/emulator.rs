@@ -26,7 +26,7 @@ pub fn check() -> Result<()> {
         [("qemu-system-x86_64", "qemu-system-x86"), ("busybox", "busybox-static"), ("cpio", "cpio")]
     {
         let paths = std::env::var_os("PATH").unwrap_or_default();
-        let is_there = std::env::split_paths(&paths).any(|folder| folder.join(program).is_file());
+        let is_there = std::env::split_paths(&paths).any(|dir| dir.join(program).is_file());
         ensure!(is_there, "{program} is missing: install {package}");
     }
     Ok(())
@@ -44,8 +44,8 @@ impl Machine {
     pub fn new() -> Result<Self> {
         let scratch = Scratch::new("machine")?;
         let root = scratch.path().join("root");
-        for folder in ["bin", "proc", "sys", "dev"] {
-            fs::create_dir_all(root.join(folder))?;
+        for dir in ["bin", "proc", "sys", "dev"] {
+            fs::create_dir_all(root.join(dir))?;
         }
         let machine = Self { scratch, root, memory_mib: 1024, timeout: TIMEOUT };
         let busybox = Command::new("sh").args(["-c", "command -v busybox"]).output()?;
@@ -70,7 +70,7 @@ impl Machine {
         let linked = String::from_utf8(Command::new("ldd").arg(program).output()?.stdout)?;
         for library in linked.split_whitespace().filter(|word| word.starts_with('/')) {
             let target = self.root.join(library.trim_start_matches('/'));
-            fs::create_dir_all(target.parent().context("a library is in a folder")?)?;
+            fs::create_dir_all(target.parent().context("a library is in a directory")?)?;
             fs::copy(library, target)?;
         }
         Ok(())

@@ -27,7 +27,7 @@ const DIRECT_CALLS: &str = "SLIMFAAS_DIRECT_CALLS";
 /// Timeout for a local gateway to become ready, on a busy machine.
 const READY: Duration = Duration::from_secs(30);
 
-/// A running gateway with its own folder. Dropping it kills the gateway and the processes that it started.
+/// A running gateway with its own directory. Dropping it kills the gateway and the processes that it started.
 pub struct Gateway {
     pub address: SocketAddr,
     /// The port for people.

@@ -27,11 +27,11 @@ pub struct Report {
 ///
 /// # Errors
 /// When h2spec does not come to its end.
-pub fn check(h2spec: &Path, server: SocketAddr, path: &str, folder: &Path) -> Result<Report> {
+pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Result<Report> {
     let mut command = Command::new(h2spec);
     command.args(["generic", "http2", "hpack", "--timeout", "2", "--path", path]);
     command.arg("--host").arg(server.ip().to_string()).arg("--port").arg(server.port().to_string());
-    let (_, text) = run("h2spec", &mut command, TIMEOUT, folder)?;
+    let (_, text) = run("h2spec", &mut command, TIMEOUT, dir)?;
     parse(text)
 }
 

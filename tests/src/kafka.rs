@@ -1,4 +1,4 @@
-//! A broker of Kafka for one test, and the companion `slimfaas-kafka`.
+//! A broker of Kafka for one test, and the connector `slimfaas-kafka`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,7 +24,7 @@ const CLUSTER_ID: &str = "MkU3OEVBNTcwNTJENDM2Qg";
 pub struct Broker {
     /// Without authentication; its clients may do everything.
     pub address: SocketAddr,
-    /// With SCRAM-SHA-256. Its users have no rights at first.
+    /// With SCRAM-SHA-256. Its users have no permissions at first.
     pub secure: SocketAddr,
     program: PathBuf,
     server: Option<Server>,
@@ -93,7 +93,7 @@ impl Broker {
 
     fn command(&self, options: &str) -> Command {
         let mut command = Command::new(&self.program);
-        // Without a console log, and without logs in the folder of the test run.
+        // Without a console log, and without logs in the directory of the test run.
         command.env("KAFKA_OPTS", options).current_dir(self.scratch.path());
         command
     }
@@ -158,7 +158,7 @@ impl Broker {
     }
 
     /// `change`: `--add` or `--remove`. `resource`: `--topic` or `--group`, and its name.
-    pub fn change_rights(&self, change: &str, user: &str, resource: [&str; 2]) -> Result<()> {
+    pub fn change_permissions(&self, change: &str, user: &str, resource: [&str; 2]) -> Result<()> {
         let (server, principal) = (self.address.to_string(), format!("User:{user}"));
         let mut arguments = vec!["--bootstrap-server", &server, change, "--allow-principal", &principal];
         arguments.extend(["--operation", "Read"].iter().chain(&resource));
@@ -193,8 +193,8 @@ impl Producer {
     }
 }
 
-/// The companion. Dropping it kills it.
-pub struct Companion {
+/// The connector. Dropping it kills it.
+pub struct Connector {
     pub address: SocketAddr,
     server: Server,
     command: Command,
@@ -202,19 +202,19 @@ pub struct Companion {
     logs: String,
 }
 
-impl Companion {
+impl Connector {
     /// With these options, and one binding for each of the others: `Topic=t FunctionName=f`.
     pub fn start(options: &[(&str, &str)], bindings: &[&str]) -> Result<Self> {
         let address = loopback(claim_ports(1)?);
-        let scratch = Scratch::new("companion")?;
-        let mut command = Command::new(tools::companion_binary()?);
+        let scratch = Scratch::new("connector")?;
+        let mut command = Command::new(tools::connector_binary()?);
         command.env_clear().env("SlimFaasKafka__Port", address.port().to_string()).envs(options.iter().copied());
         for (number, binding) in bindings.iter().enumerate() {
             for (name, value) in binding.split(' ').filter_map(|field| field.split_once('=')) {
                 command.env(format!("SlimFaasKafka__Bindings__{number}__{name}"), value);
             }
         }
-        let server = Server::start("companion", &mut command, address, scratch.path())?;
+        let server = Server::start("connector", &mut command, address, scratch.path())?;
         Ok(Self { address, server, command, scratch, logs: String::new() })
     }
 
@@ -223,7 +223,7 @@ impl Companion {
         self.server.signal(Signal::KILL)?;
         self.server.wait(STOP_TIMEOUT)?;
         self.logs += &self.server.output();
-        self.server = Server::start("companion", &mut self.command, self.address, self.scratch.path())?;
+        self.server = Server::start("connector", &mut self.command, self.address, self.scratch.path())?;
         Ok(())
     }
 

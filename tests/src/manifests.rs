@@ -32,8 +32,8 @@ impl Renderer {
     ///
     /// # Errors
     /// When it does not build.
-    pub fn kustomize(&self, folder: &Path) -> Result<String> {
-        output(Command::new(&self.kubectl).arg("kustomize").arg(folder))
+    pub fn kustomize(&self, dir: &Path) -> Result<String> {
+        output(Command::new(&self.kubectl).arg("kustomize").arg(dir))
     }
 
     /// What the chart installs, as YAML. `values`: as after `--set`.
@@ -57,7 +57,7 @@ impl Renderer {
     }
 }
 
-/// The repository's `deploy` folder.
+/// The repository's `deploy` directory.
 #[must_use]
 pub fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the repository").join("deploy")
@@ -83,8 +83,8 @@ fn program(variable: &str, cached: &str) -> Result<PathBuf> {
         return Ok(named);
     }
     let home = || set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")));
-    let folder = set(CACHE).or_else(|| Some(home()?.join("slimfaas-kube").join(VERSION)));
-    let path = folder.map(|folder| folder.join(cached)).filter(|path| path.is_file());
+    let dir = set(CACHE).or_else(|| Some(home()?.join("slimfaas-kube").join(VERSION)));
+    let path = dir.map(|dir| dir.join(cached)).filter(|path| path.is_file());
     path.with_context(|| format!("{variable} is not set and there is no {cached}: run cargo xtask cluster up"))
 }
 

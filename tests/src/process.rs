@@ -25,13 +25,13 @@ pub fn free_address() -> Result<SocketAddr> {
     Ok(listener.local_addr()?)
 }
 
-/// A folder of one test alone, removed when dropped.
+/// A directory of one test alone, removed when dropped.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
 impl Scratch {
     /// # Errors
-    /// When the folder cannot be made.
+    /// When the directory cannot be made.
     pub fn new(name: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let unique = format!("slimfaas-{name}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -63,12 +63,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts `command`, with its output in `folder`, and waits until it accepts connections on `address`.
+    /// Starts `command`, with its output in `dir`, and waits until it accepts connections on `address`.
     ///
     /// # Errors
     /// When it ends, or does not listen in time; the message holds its output.
-    pub fn start(name: &str, command: &mut Command, address: SocketAddr, folder: &Path) -> Result<Self> {
-        let log = folder.join(format!("{name}.log"));
+    pub fn start(name: &str, command: &mut Command, address: SocketAddr, dir: &Path) -> Result<Self> {
+        let log = dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
@@ -154,8 +154,8 @@ impl Drop for Server {
 ///
 /// # Errors
 /// When it cannot be run or takes longer; then it is killed.
-pub fn run(name: &str, command: &mut Command, timeout: Duration, folder: &Path) -> Result<(bool, String)> {
-    let log = folder.join(format!("{name}.log"));
+pub fn run(name: &str, command: &mut Command, timeout: Duration, dir: &Path) -> Result<(bool, String)> {
+    let log = dir.join(format!("{name}.log"));
     let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
     let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 /// Overrides where the tools are kept.
-const FOLDER: &str = "SLIMFAAS_TOOLS";
+const DIR: &str = "SLIMFAAS_TOOLS";
 /// The gateway to test.
 const BINARY: &str = "SLIMFAAS_BIN";
 
@@ -14,7 +14,7 @@ const BINARY: &str = "SLIMFAAS_BIN";
 /// # Errors
 /// When it is not installed; the message says how to.
 pub fn find(name: &str) -> Result<PathBuf> {
-    let path = folder().map(|folder| folder.join("bin").join(name)).filter(|path| path.is_file());
+    let path = dir().map(|dir| dir.join("bin").join(name)).filter(|path| path.is_file());
     path.with_context(|| format!("{name} is not installed: run cargo xtask tools"))
 }
 
@@ -23,19 +23,19 @@ pub fn find(name: &str) -> Result<PathBuf> {
 /// # Errors
 /// When there is none; the message says how to get some.
 pub fn kernels() -> Result<Vec<PathBuf>> {
-    let folder = folder().context("set HOME")?.join("kernels");
-    let listed = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+    let dir = dir().context("set HOME")?.join("kernels");
+    let listed = std::fs::read_dir(&dir).into_iter().flatten().flatten();
     let kernels = listed.filter(|entry| entry.file_name().to_string_lossy().starts_with("vmlinuz-"));
     let mut kernels: Vec<PathBuf> = kernels.map(|entry| entry.path()).collect();
     kernels.sort();
-    ensure!(!kernels.is_empty(), "no kernel is in {}: cargo xtask ci gets some of Debian's", folder.display());
+    ensure!(!kernels.is_empty(), "no kernel is in {}: cargo xtask ci gets some of Debian's", dir.display());
     Ok(kernels)
 }
 
-fn folder() -> Option<PathBuf> {
+fn dir() -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let cache = || set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")));
-    set(FOLDER).or_else(|| Some(cache()?.join("slimfaas-tools")))
+    set(DIR).or_else(|| Some(cache()?.join("slimfaas-tools")))
 }
 
 /// The node agent's binary, as cargo builds it now.
@@ -59,11 +59,11 @@ pub fn gateway_binary() -> Result<PathBuf> {
     built("slimfaas")
 }
 
-/// The Kafka companion: beside the gateway that `SLIMFAAS_BIN` names, or as cargo builds it now.
+/// The Kafka connector: beside the gateway that `SLIMFAAS_BIN` names, or as cargo builds it now.
 ///
 /// # Errors
 /// When it does not build.
-pub fn companion_binary() -> Result<PathBuf> {
+pub fn connector_binary() -> Result<PathBuf> {
     const NAME: &str = "slimfaas-kafka";
     let gateway = std::env::var_os(BINARY).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside = gateway.map(|gateway| gateway.with_file_name(NAME)).filter(|path| path.is_file());

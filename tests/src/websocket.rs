@@ -37,11 +37,11 @@ pub type Verdicts = BTreeMap<String, Verdict>;
 ///
 /// # Errors
 /// When it does not start.
-pub fn start_echo(wsecho: &Path, folder: &Path) -> Result<Server> {
+pub fn start_echo(wsecho: &Path, dir: &Path) -> Result<Server> {
     let address = free_address()?;
     let mut command = Command::new(wsecho);
     command.arg(format!("ws://{address}"));
-    Server::start("echo", &mut command, address, folder)
+    Server::start("echo", &mut command, address, dir)
 }
 
 /// Runs `cases` (`1.*`) against each of `servers`, given by name and `ws://` address.

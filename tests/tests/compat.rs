@@ -4,7 +4,7 @@
 //! `Differs:` and why. Numbers are those of the behaviour reference's route catalogue.
 
 mod compat {
-    mod site;
+    mod fixture;
 
     mod asynchronous;
     mod calls;

@@ -21,7 +21,7 @@ mod crash {
     mod verdict;
 
     mod clocks;
-    mod damage;
+    mod corruption;
     mod full_disk;
     mod kills;
     mod limits;

@@ -12,9 +12,9 @@ mod e2e {
     #[path = "../kernel/actor.rs"]
     mod actor;
     mod cluster;
+    mod fixture;
     mod functions;
     mod load;
-    mod site;
 
     mod asynchronous;
     mod autoscalers;
@@ -29,7 +29,7 @@ mod e2e {
     mod manifests;
     mod many;
     mod outage;
-    mod rights;
+    mod permissions;
     mod scaling;
     mod switching;
     mod walkthrough;

@@ -1,4 +1,4 @@
-//! Needs root, cgroup v2 and the object of kernel programs: what the kernel does with tags and guarded ports. Each test
+//! Needs root, cgroup v2 and the object of eBPF programs: what the kernel does with tags and guarded ports. Each test
 //! makes cgroups and network namespaces of its own, and attaches programs to nothing else.
 #![expect(
     clippy::disallowed_methods,
@@ -8,8 +8,8 @@
 mod kernel {
     mod actor;
     mod agent;
+    mod fixture;
     mod network;
-    mod site;
 
     mod churn;
     mod forged;

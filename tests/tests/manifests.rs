@@ -54,19 +54,19 @@ fn renderer(test: &str) -> Option<Renderer> {
     Renderer::find().inspect_err(|error| skip_or_fail("manifests", test, format_args!("{error:#}"))).ok()
 }
 
-/// Every folder below `deploy/` with a kustomization that can be applied: components are parts of those.
+/// Every directory below `deploy/` with a kustomization that can be applied: components are parts of those.
 fn kustomizations() -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let mut folders = vec![deploy()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
+    let mut dirs = vec![deploy()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))? {
             let path = entry?.path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if path.ends_with("kustomization.yaml")
                 && objects(&fs::read_to_string(&path)?)?[0]["kind"] == "Kustomization"
             {
-                found.push(folder.clone());
+                found.push(dir.clone());
             }
         }
     }
@@ -77,8 +77,8 @@ fn kustomizations() -> Result<Vec<PathBuf>> {
 /// What can be installed: a name for messages, and the objects.
 fn everything(renderer: &Renderer) -> Result<Vec<(String, Vec<Value>)>> {
     let mut all = Vec::new();
-    for folder in kustomizations()? {
-        all.push((folder.display().to_string(), objects(&renderer.kustomize(&folder)?)?));
+    for dir in kustomizations()? {
+        all.push((dir.display().to_string(), objects(&renderer.kustomize(&dir)?)?));
     }
     for values in [&[][..], EVERYTHING] {
         all.push((format!("the chart with {values:?}"), objects(&renderer.chart("default", values)?)?));
@@ -116,7 +116,7 @@ fn every_kustomization_builds() -> Result<()> {
     let Some(renderer) = renderer("every_kustomization_builds") else { return Ok(()) };
     let names: BTreeSet<String> = kustomizations()?
         .iter()
-        .map(|folder| Ok(folder.strip_prefix(deploy())?.display().to_string()))
+        .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
     let overlays =
         ["agent", "dev", "freezing", "ha", "ingress", "kafka", "monitoring", "namespaces", "nodeport", "persistent"];
@@ -200,25 +200,25 @@ fn assert_same(installed: &BTreeMap<String, Value>, expected: &BTreeMap<String, 
     }
 }
 
-/// How to get from `folder` to one of the kustomizations: kustomize takes no absolute paths.
-fn way_to(folder: &Path, kustomization: &str) -> Result<String> {
-    let up = "../".repeat(folder.canonicalize()?.components().count() - 1);
+/// How to get from `dir` to one of the kustomizations: kustomize takes no absolute paths.
+fn way_to(dir: &Path, kustomization: &str) -> Result<String> {
+    let up = "../".repeat(dir.canonicalize()?.components().count() - 1);
     let down = deploy().join("kustomize").join(kustomization).display().to_string();
     Ok(format!("{up}{}", down.trim_start_matches('/')))
 }
 
-fn write_kustomization(folder: &Path, mut fields: Value) -> Result<()> {
+fn write_kustomization(dir: &Path, mut fields: Value) -> Result<()> {
     fields["apiVersion"] = json!("kustomize.config.k8s.io/v1beta1");
     fields["kind"] = json!("Kustomization");
-    fs::write(folder.join("kustomization.yaml"), fields.to_string()).context("cannot write a kustomization")
+    fs::write(dir.join("kustomization.yaml"), fields.to_string()).context("cannot write a kustomization")
 }
 
 /// The gateway in the namespace `elsewhere`, as the documentation says how.
-fn gateway_elsewhere(folder: &Path, components: &[&str]) -> Result<()> {
-    let components = components.iter().map(|name| way_to(folder, &format!("components/{name}")));
+fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
+    let components = components.iter().map(|name| way_to(dir, &format!("components/{name}")));
     let components = components.collect::<Result<Vec<_>>>()?;
-    let base = way_to(folder, "base")?;
-    write_kustomization(folder, json!({"namespace": "elsewhere", "resources": [base], "components": components}))
+    let base = way_to(dir, "base")?;
+    write_kustomization(dir, json!({"namespace": "elsewhere", "resources": [base], "components": components}))
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn another_namespace_and_all_components_together() -> Result<()> {
 }
 
 #[test]
-fn an_agent_elsewhere_has_its_rights() -> Result<()> {
+fn an_agent_elsewhere_has_its_permissions() -> Result<()> {
     let Some(renderer) = renderer("an_agent_elsewhere_has_its_rights") else { return Ok(()) };
     let scratch = Scratch::new("kustomize")?;
     gateway_elsewhere(scratch.path(), &["agent"])?;
@@ -257,7 +257,7 @@ fn an_agent_elsewhere_has_its_rights() -> Result<()> {
 }
 
 #[test]
-fn a_gateway_elsewhere_has_its_rights_in_further_namespaces() -> Result<()> {
+fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()> {
     let Some(renderer) = renderer("a_gateway_elsewhere_has_its_rights_in_further_namespaces") else { return Ok(()) };
     let scratch = Scratch::new("kustomize")?;
     let gateway = scratch.path().join("gateway");
@@ -360,7 +360,7 @@ fn images_are_the_known_ones_of_this_version() -> Result<()> {
 }
 
 #[test]
-fn rights_are_exactly_these() -> Result<()> {
+fn permissions_are_exactly_these() -> Result<()> {
     let Some(renderer) = renderer("rights_are_exactly_these") else { return Ok(()) };
     let everywhere = [
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
@@ -443,7 +443,7 @@ fn pods_of_this_repository_need_no_privilege() -> Result<()> {
                     expected["runAsUser"] = json!(0);
                 }
                 if is_agent && container["name"] == "agent" {
-                    // What loading and attaching kernel programs takes, and not the whole of root.
+                    // What loading and attaching eBPF programs takes, and not the whole of root.
                     expected["capabilities"]["add"] = json!(["BPF", "PERFMON", "NET_ADMIN"]);
                 }
                 assert_eq!(container["securityContext"], expected, "{what}");

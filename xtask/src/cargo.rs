@@ -23,10 +23,10 @@ pub enum Build {
 
 /// The root of the repository that this tool was built from.
 pub fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is a folder of the repository").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is a directory of the repository").to_owned()
 }
 
-pub fn target_folder() -> PathBuf {
+pub fn target_dir() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository().join("target"), |dir| repository().join(dir))
 }
 
@@ -54,12 +54,12 @@ pub fn gateway_binary(build: Build) -> Result<PathBuf> {
     Ok(std::path::absolute(named)?)
 }
 
-/// The gateway that [`BINARY`] names, or an optimized one that is built now together with the agent and the Kafka companion,
+/// The gateway that [`BINARY`] names, or an optimized one that is built now together with the agent and the Kafka connector,
 /// which are beside it then. One after the other, they would take twice as long.
 pub fn all_binaries() -> Result<PathBuf> {
     if path_variable(BINARY).is_none() {
         run(&mut cargo(&["build", "--release", "--package", "slimfaas-gateway", "--features", "kafka", "--bins"]))?;
-        return Ok(target_folder().join("release/slimfaas"));
+        return Ok(target_dir().join("release/slimfaas"));
     }
     gateway_binary(Build::Release)
 }
@@ -69,8 +69,8 @@ pub fn agent_binary(build: Build) -> Result<PathBuf> {
     binary_beside("slimfaas-agent", build, &[])
 }
 
-/// The Kafka companion beside the gateway that [`BINARY`] names, or one built now.
-pub fn companion_binary(build: Build) -> Result<PathBuf> {
+/// The Kafka connector beside the gateway that [`BINARY`] names, or one built now.
+pub fn connector_binary(build: Build) -> Result<PathBuf> {
     binary_beside("slimfaas-kafka", build, &["--features", "kafka"])
 }
 
@@ -83,7 +83,7 @@ fn build_binary(name: &str, build: Build, features: &[&str]) -> Result<PathBuf> 
     match build {
         Build::Release => {
             run(cargo(&["build", "--release", "--package", "slimfaas-gateway", "--bin", name]).args(features))?;
-            Ok(target_folder().join("release").join(name))
+            Ok(target_dir().join("release").join(name))
         }
         Build::Dist => dist::build(name, features),
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::cargo::{BINARY, cargo, target_folder};
+use crate::cargo::{BINARY, cargo, target_dir};
 use crate::packages::{find, output, run};
 use crate::terminal::{line, progress};
 
@@ -50,20 +50,20 @@ pub fn build(program: &str, features: &[&str]) -> Result<PathBuf> {
 
 /// It serves until it is removed: code that has changed since counts as unknown.
 fn profile_file() -> PathBuf {
-    target_folder().join("training/gateway.profdata")
+    target_dir().join("training/gateway.profdata")
 }
 
 fn train(profile: &Path) -> Result<()> {
     let merge = profdata()?;
-    let folder = profile.parent().context("the profile is in a folder")?;
-    let counts = folder.join("counts");
+    let dir = profile.parent().context("the profile is in a directory")?;
+    let counts = dir.join("counts");
     if counts.is_dir() {
         std::fs::remove_dir_all(&counts)?;
     }
     std::fs::create_dir_all(&counts).with_context(|| format!("cannot create {}", counts.display()))?;
     progress("building an instrumented gateway, whose calls are counted: takes as long as a release build");
     // Build scripts and macros are instrumented too, and write their counts elsewhere.
-    let elsewhere = format!("-Cprofile-generate={}", folder.join("other-counts").display());
+    let elsewhere = format!("-Cprofile-generate={}", dir.join("other-counts").display());
     let gateway = build_with("instrumented", "slimfaas", &[], &elsewhere)?;
     for load in TRAINING {
         progress(&format!("counting: bench {load}"));
@@ -78,7 +78,7 @@ fn build_with(cargo_profile: &str, program: &str, features: &[&str], flags: &str
     let mut build = cargo(&["build", "--profile", cargo_profile, "--package", "slimfaas-gateway", "--bin", program]);
     let flags = [std::env::var_os("RUSTFLAGS").unwrap_or_default(), flags.into()].join(OsStr::new(" "));
     run(build.args(features).env("RUSTFLAGS", flags))?;
-    Ok(target_folder().join(cargo_profile).join(program))
+    Ok(target_dir().join(cargo_profile).join(program))
 }
 
 /// LLVM's tool for profiles. It must not be older than the compiler's LLVM.

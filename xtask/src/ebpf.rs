@@ -1,4 +1,4 @@
-//! `cargo xtask build-ebpf`: the object of kernel programs that the node agent loads.
+//! `cargo xtask build-ebpf`: the object of eBPF programs that the node agent loads.
 
 mod kernels;
 mod toolchain;
@@ -10,13 +10,13 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::cargo::{cargo, repository, target_folder};
+use crate::cargo::{cargo, repository, target_dir};
 use crate::packages::{self, run};
 use crate::terminal::{line, progress};
 use crate::tools;
 use toolchain::Toolchain;
 
-/// The object's name, in the target folder and beside the agent in its image.
+/// The object's name, in the target directory and beside the agent in its image.
 pub const OBJECT: &str = "slimfaas-programs.o";
 /// Names the object for tests and benchmarks.
 pub const OBJECT_VARIABLE: &str = "SLIMFAAS_PROGRAMS";
@@ -57,13 +57,13 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
     run(cargo(&verify).arg(&object)).context("this machine's kernel rejects the programs")
 }
 
-/// Installs the compiler for kernel programs and older kernels to verify them, as root on Debian. Elsewhere the tests
+/// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian. Elsewhere the tests
 /// that need them report what is missing.
 pub fn install_toolchain() -> Result<()> {
     if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
         return Ok(());
     }
-    packages::install("kernel programs", || {
+    packages::install("eBPF programs", || {
         let compiler = if Toolchain::find().is_err() { toolchain::DEBIAN_PACKAGES } else { &[] };
         [compiler, &packages::missing(kernels::PROGRAMS)].concat()
     })?;
@@ -77,18 +77,18 @@ pub fn build(variant: EbpfVariant) -> Result<PathBuf> {
         EbpfVariant::Logging => ("programs,log", "slimfaas-logging-programs.o"),
     };
     let toolchain = Toolchain::find()?;
-    line(&format!("building kernel programs with {toolchain}"));
+    line(&format!("building eBPF programs with {toolchain}"));
     let linker = install_linker(toolchain.llvm)?;
-    let folder = target_folder().join("kernel-programs");
+    let dir = target_dir().join("kernel-programs");
     let mut command = toolchain.cargo();
     command.args(["build", "--profile", "kernel", "--target", TARGET, "--package", "slimfaas-ebpf"]);
-    command.args(["--features", features, "--bin", "slimfaas-programs", "--target-dir"]).arg(&folder);
+    command.args(["--features", features, "--bin", "slimfaas-programs", "--target-dir"]).arg(&dir);
     let flags = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     command.env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker);
     run(command.current_dir(repository()))?;
-    let object = folder.join(object);
-    strip(&toolchain, &folder.join(TARGET).join("kernel/slimfaas-programs"), &object)?;
+    let object = dir.join(object);
+    strip(&toolchain, &dir.join(TARGET).join("kernel/slimfaas-programs"), &object)?;
     Ok(object)
 }
 
@@ -108,7 +108,7 @@ fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
 /// Installs the linker, which must be built against the compiler's version of LLVM to read its output.
 fn install_linker(llvm: u32) -> Result<PathBuf> {
     const VERSION: &str = "0.13.0";
-    let root = tools::folder()?.join(format!("bpf-linker-{VERSION}-llvm-{llvm}"));
+    let root = tools::dir()?.join(format!("bpf-linker-{VERSION}-llvm-{llvm}"));
     let linker = root.join("bin/bpf-linker");
     if linker.is_file() {
         return Ok(linker);
@@ -124,6 +124,6 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
              libpolly-{llvm}-dev libzstd-dev zlib1g-dev)"
         )
     })?;
-    fs::remove_dir_all(build).context("cannot remove the linker's build folder")?;
+    fs::remove_dir_all(build).context("cannot remove the linker's build directory")?;
     Ok(linker)
 }

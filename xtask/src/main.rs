@@ -46,7 +46,7 @@ enum XtaskCommand {
     Tools,
     /// Build the gateway and the node agent as images contain them, optimized for the calls of the benchmarks
     Dist(dist::DistOptions),
-    /// Build the kernel programs of the node agent and verify them with this machine's kernel
+    /// Build the eBPF programs of the node agent and verify them with this machine's kernel
     BuildEbpf(ebpf::EbpfOptions),
     /// Run a Kubernetes cluster on this machine, without Docker; needs root
     #[command(disable_help_flag = true)]

@@ -7,13 +7,13 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::terminal::progress;
 
-/// Folders of administration programs, which are not on every user's path.
-const SYSTEM_FOLDERS: &[&str] = &["/usr/local/sbin", "/usr/sbin", "/sbin"];
+/// Directories of administration programs, which are not on every user's path.
+const SYSTEM_DIRS: &[&str] = &["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(SYSTEM_FOLDERS.iter().map(PathBuf::from));
-    folders.map(|folder| folder.join(name)).find(|program| program.is_file())
+    let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.iter().map(PathBuf::from));
+    dirs.map(|dir| dir.join(name)).find(|program| program.is_file())
 }
 
 /// The packages of those programs that are not installed. `programs`: each with its Debian package.
@@ -93,11 +93,11 @@ pub fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// A folder for built programs outside `target/`: the one that `variable` names, or `name` in the user's cache.
-pub fn cache_folder(variable: &str, name: &str) -> Result<PathBuf> {
+/// A directory for built programs outside `target/`: the one that `variable` names, or `name` in the user's cache.
+pub fn cache_dir(variable: &str, name: &str) -> Result<PathBuf> {
     let cache = || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
-    let folder = path_variable(variable).or_else(|| Some(cache()?.join(name)));
-    let folder = std::path::absolute(folder.with_context(|| format!("no cache folder: set {variable} or HOME"))?)?;
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    Ok(folder)
+    let dir = path_variable(variable).or_else(|| Some(cache()?.join(name)));
+    let dir = std::path::absolute(dir.with_context(|| format!("no cache directory: set {variable} or HOME"))?)?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    Ok(dir)
 }

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use xtask::cargo::{BINARY, Build, all_binaries, cargo, gateway_binary, target_folder};
+use xtask::cargo::{BINARY, Build, all_binaries, cargo, gateway_binary, target_dir};
 use xtask::ebpf::{self, EbpfVariant};
 use xtask::packages::{path_variable, run as run_command};
 use xtask::terminal::line;
@@ -20,13 +20,13 @@ use crate::{repository, tidy};
 
 /// Suites that must not skip tests: `all`, or names separated by commas. `slimfaas_tests::require` reads it too.
 pub(crate) const REQUIRE: &str = "SLIMFAAS_REQUIRE";
-/// Why the kernel suite has no kernel programs.
+/// Why the kernel suite has no eBPF programs.
 const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
 /// The suites in the order in which they run; what needs least comes first.
 const ORDER: &[&str] = &[QUICK, "compat", "protocol", "dashboard", KAFKA, "hostile", "crash", KERNEL, E2E];
 /// The suite that runs by default.
 const QUICK: &str = "loopback";
-/// Runs the Kafka companion.
+/// Runs the Kafka connector.
 const KAFKA: &str = "kafka";
 /// What is hostile or malformed, and how fast it comes. Both ways in which the gateway serves calls must pass it.
 const BOTH_WAYS: &[(&str, &[&str])] =
@@ -35,7 +35,7 @@ const BOTH_WAYS: &[(&str, &[&str])] =
 pub(crate) const STORM_SECONDS: &str = "SLIMFAAS_STORM_SECONDS";
 /// `false`: the suites' gateways serve all calls with hyper.
 const DIRECT_CALLS: &str = "SLIMFAAS_DIRECT_CALLS";
-/// Loads kernel programs.
+/// Loads eBPF programs.
 const KERNEL: &str = "kernel";
 /// Runs on Kubernetes.
 const E2E: &str = "e2e";
@@ -78,7 +78,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
         steps.run("build", || {
             let programs = ["--bin", "slimfaas", "--bin", "slimfaas-sim", "--test", QUICK];
             run_command(&mut linted("build", PACKAGES, &programs))?;
-            gateway = Some(path_variable(BINARY).unwrap_or_else(|| target_folder().join("debug/slimfaas")));
+            gateway = Some(path_variable(BINARY).unwrap_or_else(|| target_dir().join("debug/slimfaas")));
             Ok(Tally::default())
         });
         steps.run("short simulation", || simulate(QUICK_SEEDS));
@@ -96,7 +96,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
             E2E => on_a_cluster(&tests, gateway.as_ref().context("there is no gateway to test")?),
             _ => {
                 let gateway = gateway.as_ref().context("there is no gateway to test")?;
-                cargo_test(tests.env(BINARY, gateway).env(tools::FOLDER, tools::folder()?))
+                cargo_test(tests.env(BINARY, gateway).env(tools::DIR, tools::dir()?))
             }
         });
     }
@@ -107,7 +107,7 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
                 let gateway = gateway.as_ref().context("there is no gateway to test")?;
                 let mut tests = linted("test", PACKAGES, &["--test", suite]);
                 tests.arg("--").args(*filters).env(DIRECT_CALLS, "false").env_remove(STORM_SECONDS);
-                cargo_test(tests.env(BINARY, gateway).env(tools::FOLDER, tools::folder()?))
+                cargo_test(tests.env(BINARY, gateway).env(tools::DIR, tools::dir()?))
             });
         }
     }
@@ -153,7 +153,7 @@ fn long_checks(steps: &mut Steps) {
 
 fn simulate(seeds: &str) -> Result<Tally> {
     run_command(&mut linted("build", PACKAGES, &["--bin", "slimfaas-sim"]))?;
-    check(Command::new(target_folder().join("debug/slimfaas-sim")).args(["--seeds", seeds]))
+    check(Command::new(target_dir().join("debug/slimfaas-sim")).args(["--seeds", seeds]))
 }
 
 /// The simulation in a build of its own: with optimisations for many seeds, and with a flag that seeds tokio's `select!`, so
@@ -207,13 +207,13 @@ fn fuzzing() -> Result<Tally> {
     if !installed.is_ok_and(|status| status.success()) {
         return Ok(Tally::skipped("fuzzing/all: cargo-fuzz is missing: cargo install --locked cargo-fuzz".to_owned()));
     }
-    let folder = target_folder().join("fuzzing");
+    let dir = target_dir().join("fuzzing");
     let mut tally = Tally::default();
     for target in test_files("tests/fuzz/fuzz_targets")? {
         let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", "--fuzz-dir", "tests/fuzz"]);
-        let inputs = folder.join(&target);
+        let inputs = dir.join(&target);
         std::fs::create_dir_all(&inputs).with_context(|| format!("cannot create {}", inputs.display()))?;
-        fuzz.arg("--target-dir").arg(folder.join("build")).arg(&target).arg(inputs).args(["--", "-max_total_time=20"]);
+        fuzz.arg("--target-dir").arg(dir.join("build")).arg(&target).arg(inputs).args(["--", "-max_total_time=20"]);
         let result = check(&mut fuzz)?;
         tally.passed += result.passed;
         tally.failed += result.failed;
@@ -221,7 +221,7 @@ fn fuzzing() -> Result<Tally> {
     Ok(tally)
 }
 
-/// Runs the tests with the kernel programs. Without them, the suite itself skips its tests or fails.
+/// Runs the tests with the eBPF programs. Without them, the suite itself skips its tests or fails.
 fn with_programs(tests: &mut Command) -> Result<Tally> {
     if !rustix::process::geteuid().is_root() {
         return cargo_test(tests.env(NO_PROGRAMS, "needs root"));
@@ -253,10 +253,10 @@ fn suites(wanted: &[String]) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Names of the integration tests in a folder, sorted.
-fn test_files(folder: &str) -> Result<Vec<String>> {
-    let folder = repository().join(folder);
-    let Ok(entries) = std::fs::read_dir(&folder) else { return Ok(Vec::new()) };
+/// Names of the integration tests in a directory, sorted.
+fn test_files(dir: &str) -> Result<Vec<String>> {
+    let dir = repository().join(dir);
+    let Ok(entries) = std::fs::read_dir(&dir) else { return Ok(Vec::new()) };
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     let is_test = |path: &&std::path::PathBuf| path.extension().is_some_and(|extension| extension == "rs");
     let stem = |path: &Path| path.file_stem().and_then(|stem| stem.to_str()).map(str::to_owned);

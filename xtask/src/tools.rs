@@ -11,10 +11,10 @@ use crate::cargo::repository;
 use crate::packages::{self, build_go, run};
 use crate::terminal::{line, progress};
 
-/// Overrides the folder of the tools.
-pub const FOLDER: &str = "SLIMFAAS_TOOLS";
+/// Overrides the directory of the tools.
+pub const DIR: &str = "SLIMFAAS_TOOLS";
 
-/// Programs built from Go modules: name, folder below `xtask/tools`, package.
+/// Programs built from Go modules: name, directory below `xtask/tools`, package.
 const GO_TOOLS: &[(&str, &str, &str)] = &[
     // Linearizability checker of the crash suite.
     ("historycheck", "porcupine", "."),
@@ -44,14 +44,14 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("npm", "npm"),
     ("python3", "python3"),
 ];
-/// Of `libssl-dev`, to build the Kafka companion.
+/// Of `libssl-dev`, to build the Kafka connector.
 const OPENSSL_HEADER: &str = "/usr/include/openssl/ssl.h";
-/// Folders of libfaketime, by architecture.
-const FAKETIME_FOLDERS: &[&str] = &["/usr/lib/x86_64-linux-gnu/faketime", "/usr/lib/aarch64-linux-gnu/faketime"];
+/// Directories of libfaketime, by architecture.
+const FAKETIME_DIRS: &[&str] = &["/usr/lib/x86_64-linux-gnu/faketime", "/usr/lib/aarch64-linux-gnu/faketime"];
 
 /// Programs are in `bin` below it.
-pub fn folder() -> Result<PathBuf> {
-    packages::cache_folder(FOLDER, "slimfaas-tools")
+pub fn dir() -> Result<PathBuf> {
+    packages::cache_dir(DIR, "slimfaas-tools")
 }
 
 /// Installs what is missing or outdated.
@@ -60,7 +60,7 @@ pub fn install_all() -> Result<()> {
     if rustix::process::geteuid().is_root() {
         packages::install("the crash, hostile, dashboard and kafka suites", || {
             let mut missing = packages::missing(PROGRAMS);
-            if !FAKETIME_FOLDERS.iter().any(|folder| Path::new(folder).is_dir()) {
+            if !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
                 missing.push("libfaketime");
             }
             if !Path::new(OPENSSL_HEADER).is_file() {
@@ -81,22 +81,20 @@ pub fn install_all() -> Result<()> {
 /// Installs axe-core, which finds barriers for people with disabilities on a page, as the one file `script`.
 fn install_axe(script: &Path) -> Result<()> {
     let sources = repository().join("xtask/tools/axe");
-    let folder = folder()?.join("axe.build");
-    fs::create_dir_all(&folder)?;
+    let dir = dir()?.join("axe.build");
+    fs::create_dir_all(&dir)?;
     for name in ["package.json", "package-lock.json"] {
-        fs::copy(sources.join(name), folder.join(name))?;
+        fs::copy(sources.join(name), dir.join(name))?;
     }
-    run(Command::new("npm")
-        .args(["ci", "--silent", "--ignore-scripts", "--no-audit", "--no-fund"])
-        .current_dir(&folder))?;
-    fs::copy(folder.join("node_modules/axe-core/axe.min.js"), script)?;
+    run(Command::new("npm").args(["ci", "--silent", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&dir))?;
+    fs::copy(dir.join("node_modules/axe-core/axe.min.js"), script)?;
     Ok(())
 }
 
 /// Installs Kafka's broker and tools as `program`, which runs one of their Java classes.
 fn install_kafka(program: &Path) -> Result<()> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
-    let jars = folder()?.join("kafka.jars");
+    let jars = dir()?.join("kafka.jars");
     if jars.is_dir() {
         fs::remove_dir_all(&jars)?;
     }
@@ -116,15 +114,15 @@ pub fn install_go(name: &str, module: &Path, package: &str) -> Result<PathBuf> {
 
 /// Runs `build` unless it has already succeeded with the current `sources`.
 fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
-    let folder = folder()?;
-    let program = folder.join("bin").join(name);
-    let stamp = folder.join(format!("{name}.recipe"));
+    let dir = dir()?;
+    let program = dir.join("bin").join(name);
+    let stamp = dir.join(format!("{name}.recipe"));
     let mut files: Vec<PathBuf> = fs::read_dir(sources)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     files.sort();
     let recipe: String = files.iter().map(fs::read_to_string).collect::<Result<_, _>>()?;
     if !fs::read_to_string(&stamp).is_ok_and(|done| done == recipe) || !program.is_file() {
         progress(&format!("installing {name}"));
-        fs::create_dir_all(folder.join("bin"))?;
+        fs::create_dir_all(dir.join("bin"))?;
         build(&program).with_context(|| format!("cannot install {name}"))?;
         // Written last, so that an interrupted installation is repeated.
         fs::write(&stamp, recipe)?;
@@ -137,7 +135,7 @@ fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) 
 fn build_autobahn(program: &Path) -> Result<()> {
     let python = python2()?;
     let sources = repository().join("xtask/tools/autobahn");
-    let packages = folder()?.join("wstest.build/packages");
+    let packages = dir()?.join("wstest.build/packages");
     if packages.is_dir() {
         fs::remove_dir_all(&packages)?;
     }

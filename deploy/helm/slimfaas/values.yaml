@@ -77,7 +77,7 @@ agent:
     requests: {cpu: 10m, memory: 32Mi}
     limits: {memory: 128Mi}
 
-# The Kafka companion: records of topics call functions (docs/kafka.md).
+# The Kafka connector: records of topics call functions (docs/kafka.md).
 kafka:
   enabled: false
   # More than one share the partitions.
@@ -100,7 +100,7 @@ resources:
   requests: {cpu: 100m, memory: 76Mi}
   limits: {memory: 256Mi}
 
-# Longer than the drain's delay (5 seconds) and timeout (30), the hand-over of large bodies of stored calls (15), and the
+# Longer than the drain's delay (5 seconds) and timeout (30), the hand-over of large bodies of queued requests (15), and the
 # end of the store (up to 10) together.
 terminationGracePeriodSeconds: 75
 

@@ -1,4 +1,4 @@
-# One gateway that serves the functions of its own namespace. To install it elsewhere, list this folder in a
+# One gateway that serves the functions of its own namespace. To install it elsewhere, list this directory in a
 # kustomization of your own and say there which `namespace:` (docs/kubernetes.md).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

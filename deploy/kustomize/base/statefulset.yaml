@@ -17,7 +17,7 @@ spec:
       # The names of other Services are no options of the gateway.
       enableServiceLinks: false
       # Longer than the gateway takes to leave: 5 seconds until everybody knows, 30 for running requests, 15 to hand over
-      # large bodies of stored calls, and some for the store.
+      # large bodies of queued requests, and some for the store.
       terminationGracePeriodSeconds: 75
       securityContext:
         runAsNonRoot: true

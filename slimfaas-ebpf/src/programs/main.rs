@@ -1,7 +1,7 @@
-//! The kernel programs, one file per hook; `maps` is shared. They look up data and apply the library's decisions.
+//! The eBPF programs, one file per hook; `maps` is shared. They look up data and apply the library's decisions.
 #![no_std]
 #![no_main]
-#![expect(unsafe_code, reason = "kernel programs call the kernel's helpers")]
+#![expect(unsafe_code, reason = "eBPF programs call the kernel's helpers")]
 
 mod arrivals;
 mod cgroup;

@@ -245,7 +245,7 @@ impl fmt::Display for CapabilityReport {
         let can = if self.identity_can_run { "can run" } else { "cannot run" };
         writeln!(
             f,
-            "In-kernel identity {can} on this node, according to its kernel version and this process's rights.\n"
+            "In-kernel identity {can} on this node, according to its kernel version and this process's permissions.\n"
         )?;
         for finding in &self.findings {
             let state = match finding.state {

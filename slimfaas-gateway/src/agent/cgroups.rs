@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::knowledge::{CgroupId, FoundCgroups, PodCgroup};
+use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a container or the
 /// kubelet has a cgroup root of its own.
@@ -23,8 +23,8 @@ pub fn find(root: &Path) -> io::Result<FoundCgroups> {
     Ok(found)
 }
 
-fn find_parents(folder: &Path, levels: u32, found: &mut FoundCgroups) {
-    for (path, name, id) in children(folder) {
+fn find_parents(dir: &Path, levels: u32, found: &mut FoundCgroups) {
+    for (path, name, id) in children(dir) {
         if is_parent(&name) {
             found.parents.insert(id);
             find_pods(&path, POD_LEVELS, found);
@@ -34,8 +34,8 @@ fn find_parents(folder: &Path, levels: u32, found: &mut FoundCgroups) {
     }
 }
 
-fn find_pods(folder: &Path, levels: u32, found: &mut FoundCgroups) {
-    for (path, name, id) in children(folder) {
+fn find_pods(dir: &Path, levels: u32, found: &mut FoundCgroups) {
+    for (path, name, id) in children(dir) {
         match pod_uid(&name) {
             Some(uid) => _ = found.pods.insert(uid.into(), PodCgroup { id, path }),
             None if levels > 1 => find_pods(&path, levels - 1, found),
@@ -44,11 +44,11 @@ fn find_pods(folder: &Path, levels: u32, found: &mut FoundCgroups) {
     }
 }
 
-fn children(folder: &Path) -> impl Iterator<Item = (PathBuf, String, CgroupId)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn children(dir: &Path) -> impl Iterator<Item = (PathBuf, String, CgroupId)> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| {
-        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        let name = entry.file_name().into_string().ok().filter(|_| is_folder)?;
+        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        let name = entry.file_name().into_string().ok().filter(|_| is_dir)?;
         Some((entry.path(), name, entry.metadata().ok()?.ino()))
     })
 }
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn finds_pods_in_a_hierarchy() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let make_pod = |path: &str| {
-            let path = folder.path().join(path);
-            fs::create_dir_all(&path).expect("a folder");
+            let path = dir.path().join(path);
+            fs::create_dir_all(&path).expect("a directory");
             PodCgroup { id: fs::metadata(&path).expect("it is there").ino(), path }
         };
         let make = |path: &str| make_pod(path).id;
@@ -122,10 +122,10 @@ mod tests {
             other.replace('-', "_")
         ));
         make(&format!("system.slice/pod{UID}"));
-        let found = find(folder.path()).expect("a hierarchy");
+        let found = find(dir.path()).expect("a hierarchy");
         assert_eq!(found.root, make(""));
         assert_eq!(found.parents, [make("kubepods"), make("node.slice/kubelet.slice/kubelet-kubepods.slice")].into());
         assert_eq!(found.pods, [(UID.into(), pod), (other.into(), nested)].into());
-        assert!(find(&folder.path().join("nowhere")).is_err());
+        assert!(find(&dir.path().join("nowhere")).is_err());
     }
 }

@@ -28,7 +28,7 @@ use self::clients::Clients;
 use self::containers::Containers;
 use self::plan::{FreezePlan, FreezeTimes, Look, Step};
 use super::kernel::{ArrivalCounters, KernelError, ThawReports};
-use super::knowledge::{CgroupId, PodCgroup};
+use super::observed::{CgroupId, PodCgroup};
 use crate::clock::{self, Instant};
 use crate::cluster::kube::node::NodePod;
 use crate::model::freeze::{FreezeState, PodReport};
@@ -95,14 +95,14 @@ pub(super) struct Exchange {
 }
 
 impl Freezer {
-    /// Thaws what an earlier agent has left. `folder`: see [`FreezeOptions::watchdog`].
+    /// Thaws what an earlier agent has left. `dir`: see [`FreezeOptions::watchdog`].
     pub(super) fn start(
         root: PathBuf,
-        folder: &Path,
+        dir: &Path,
         options: &FreezeOptions,
         (counters, thaws): (ArrivalCounters, ThawReports),
     ) -> io::Result<(Self, Exchange)> {
-        let lock = watchdog::lock_as_agent(folder)?;
+        let lock = watchdog::lock_as_agent(dir)?;
         let left = containers::thaw_all(&root)?;
         if left > 0 {
             tracing::warn!(containers = left, "thawed containers of an earlier agent");
@@ -115,8 +115,8 @@ impl Freezer {
             followed,
             allowed,
             report,
-            watchdog: folder.to_owned(),
-            is_watched: watchdog::is_running(folder),
+            watchdog: dir.to_owned(),
+            is_watched: watchdog::is_running(dir),
             watched: clock::now(),
             settings: Settings {
                 proc: PathBuf::from("/proc"),

@@ -1,4 +1,4 @@
-//! The kernel programs as the agent uses them: loads and attaches them, and reads and writes their maps.
+//! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their maps.
 
 mod arrivals;
 mod attach;
@@ -92,9 +92,9 @@ impl Kernel {
         // The programs use none of the kernel's types, so they load without its BTF.
         loader.btf(None);
         if let Some(pins) = &options.pins {
-            let folder = pins.maps()?;
+            let dir = pins.maps()?;
             for name in PINNED {
-                loader.map_pin_path(name, folder.join(name));
+                loader.map_pin_path(name, dir.join(name));
             }
         }
         let mut ebpf = loader.load(options.object).map_err(KernelError::load)?;

@@ -1,4 +1,4 @@
-//! Finds the cgroup hierarchy, the bpffs and the kernel programs on this node.
+//! Finds the cgroup hierarchy, the bpffs and the eBPF programs on this node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use super::pins::Pins;
 
 /// The directory of pins in the root of a bpffs.
 const PINS: &str = "slimfaas";
-/// The kernel programs, next to the agent's executable.
+/// The eBPF programs, next to the agent's executable.
 const OBJECT: &str = "slimfaas-programs.o";
 
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum AgentPathsError {
     #[error("identity cannot run on this node: {0} (see `slimfaas-agent check`)")]
     Lacking(String),
     #[error(
-        "cannot read the kernel programs {path}: {source} (images contain them; `cargo xtask build-ebpf` builds them)"
+        "cannot read the eBPF programs {path}: {source} (images contain them; `cargo xtask build-ebpf` builds them)"
     )]
     Object { path: PathBuf, source: io::Error },
     #[error("cannot find this executable: {0}")]
@@ -57,7 +57,7 @@ impl AgentPaths {
     }
 }
 
-/// Reads the kernel programs from `named`, by default from the file next to this executable.
+/// Reads the eBPF programs from `named`, by default from the file next to this executable.
 pub fn read_object(named: Option<&Path>) -> Result<Vec<u8>, AgentPathsError> {
     let path = match named {
         Some(path) => path.to_owned(),

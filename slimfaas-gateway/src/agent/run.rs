@@ -20,7 +20,7 @@ use super::desired::MapContents;
 use super::freezer::{self, Candidate, Candidates, FreezeOptions, Freezer};
 use super::gateways::PolicyClient;
 use super::kernel::{Kernel, KernelError, LoadOptions};
-use super::knowledge::Knowledge;
+use super::observed::ObservedState;
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::pins::Pins;
 use super::secrets::{self, IdentitySecretError};
@@ -49,7 +49,7 @@ const BATCH: usize = 512;
 /// The command line of `slimfaas-agent run`.
 #[derive(clap::Args)]
 pub struct RunOptions {
-    /// File of the kernel programs [default: the one next to this executable]
+    /// File of the eBPF programs [default: the one next to this executable]
     #[arg(long, env = "SLIMFAAS_PROGRAMS")]
     pub programs: Option<PathBuf>,
     /// This node's name in Kubernetes
@@ -132,7 +132,7 @@ struct Agent {
     kernel: Kernel,
     /// The contents of the kernel's maps.
     held: MapContents,
-    knowledge: Knowledge,
+    observed: ObservedState,
     /// Pods whose owners want them frozen when they are not in use.
     freezable: BTreeMap<Arc<str>, NodePod>,
     freezer: Option<Freezer>,
@@ -165,7 +165,7 @@ impl Agent {
         let root = options.cgroup.clone().unwrap_or(paths.cgroups);
         let mut agent = Self {
             held,
-            knowledge: Knowledge::default(),
+            observed: ObservedState::default(),
             freezable: BTreeMap::new(),
             freezer: None,
             root,
@@ -179,18 +179,18 @@ impl Agent {
             shown: clock::now(),
             kernel,
         };
-        agent.knowledge.set_keys(secrets::read_keys(&agent.secrets)?);
+        agent.observed.set_keys(secrets::read_keys(&agent.secrets)?);
         agent.scan_cgroups().await?;
         agent.reconcile();
-        agent.kernel.attach(&agent.root, &agent.knowledge.guarded(&agent.held))?;
+        agent.kernel.attach(&agent.root, &agent.observed.guarded(&agent.held))?;
         Ok(agent)
     }
 
     /// `None`: no pod is frozen, since nothing would thaw it if the agent failed.
     fn start_freezer(&mut self, options: &FreezeOptions) -> Result<Option<freezer::Exchange>, AgentError> {
-        let Some(folder) = &options.watchdog else { return Ok(None) };
+        let Some(dir) = &options.watchdog else { return Ok(None) };
         let arrivals = self.kernel.take_arrivals()?;
-        let started = Freezer::start(self.root.clone(), folder, options, arrivals);
+        let started = Freezer::start(self.root.clone(), dir, options, arrivals);
         let (freezer, exchange) = started.map_err(AgentError::Freezer)?;
         self.freezer = Some(freezer);
         Ok(Some(exchange))
@@ -199,7 +199,7 @@ impl Agent {
     fn follow_freezable(&self) {
         let Some(freezer) = &self.freezer else { return };
         let candidate = |(uid, pod): (&Arc<str>, &NodePod)| {
-            let cgroup = self.knowledge.cgroup(uid)?.clone();
+            let cgroup = self.observed.cgroup(uid)?.clone();
             Some((Arc::clone(uid), Candidate { pod: pod.clone(), cgroup }))
         };
         freezer.follow(self.freezable.iter().filter_map(candidate).collect::<Candidates>());
@@ -213,13 +213,13 @@ impl Agent {
         let mut pods = pods.ready_chunks(BATCH);
         let mut expectant_until = clock::now() + EXPECTANT_TIMEOUT;
         loop {
-            let is_expectant = self.knowledge.awaited() > 0 && clock::now() < expectant_until;
+            let is_expectant = self.observed.awaited() > 0 && clock::now() < expectant_until;
             let period = if is_expectant { SCAN_PERIOD_EXPECTANT } else { SCAN_PERIOD };
             let has_event = tokio::select! {
                 biased; // the policy may revoke access
                 Ok(()) = policies.changed() => {
                     let policy = policies.borrow_and_update().clone();
-                    policy.into_iter().for_each(|policy| self.knowledge.set_policy(IdentityPolicy::clone(&policy)));
+                    policy.into_iter().for_each(|policy| self.observed.set_policy(IdentityPolicy::clone(&policy)));
                     true
                 }
                 Some(changes) = pods.next() => {
@@ -250,7 +250,7 @@ impl Agent {
             NodeChange::Pod(pod) => {
                 let owner = &pod.owner;
                 let identity = identity_of(self.salt, &owner.namespace, &owner.kind, &owner.name);
-                self.knowledge.put_pod(Arc::clone(&pod.uid), identity);
+                self.observed.put_pod(Arc::clone(&pod.uid), identity);
                 if pod.freezable.is_some() {
                     self.freezable.insert(Arc::clone(&pod.uid), *pod);
                 } else {
@@ -258,10 +258,10 @@ impl Agent {
                 }
             }
             NodeChange::Gone(uid) => {
-                self.knowledge.remove_pod(&uid);
+                self.observed.remove_pod(&uid);
                 self.freezable.remove(&uid);
             }
-            NodeChange::Listed => self.knowledge.set_listed(),
+            NodeChange::Listed => self.observed.set_listed(),
             NodeChange::Failed(error) => {
                 tracing::warn!(error, "the watch of this node's pods failed; will retry");
             }
@@ -274,7 +274,7 @@ impl Agent {
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root)).await;
         let found = found.map_err(io::Error::other).flatten();
         let fail = |source| AgentError::Cgroups { path: self.root.clone(), source };
-        Ok(self.knowledge.set_found(found.map_err(fail)?))
+        Ok(self.observed.set_found(found.map_err(fail)?))
     }
 
     /// Returns whether the keys changed. If the files are invalid, the last keys stay in use.
@@ -291,7 +291,7 @@ impl Agent {
                 return false;
             }
         };
-        let have_changed = self.knowledge.set_keys(keys);
+        let have_changed = self.observed.set_keys(keys);
         if have_changed {
             tracing::info!("tag keys changed");
         }
@@ -299,9 +299,9 @@ impl Agent {
     }
 
     fn reconcile(&mut self) {
-        let desired = self.knowledge.desired(&self.held);
+        let desired = self.observed.desired(&self.held);
         let changes = self.held.changes(&desired);
-        let guarded = self.knowledge.guarded(&desired);
+        let guarded = self.observed.guarded(&desired);
         match self.kernel.apply(&changes).and_then(|()| self.kernel.guard(&guarded)) {
             Ok(()) => {
                 self.held = desired;
@@ -323,13 +323,13 @@ impl Agent {
     fn show(&mut self) {
         self.shown = clock::now();
         let shown = AgentStatus {
-            pending: self.knowledge.pending(),
+            pending: self.observed.pending(),
             counters: self.kernel.counters().unwrap_or_default(),
             forgers: self.kernel.forgers().unwrap_or_default(),
             cgroups: self.held.cgroups.len(),
             known: self.held.known.len(),
             guards: self.held.guards.len(),
-            awaited: self.knowledge.awaited(),
+            awaited: self.observed.awaited(),
             refused: self.refused,
             key_generation: self.held.keys.generation,
         };

@@ -17,14 +17,14 @@ pub enum IdentitySecretError {
 }
 
 /// The salt never changes while an agent runs.
-pub(super) fn read_salt(folder: &Path) -> Result<Key, IdentitySecretError> {
-    let path = folder.join("salt");
+pub(super) fn read_salt(dir: &Path) -> Result<Key, IdentitySecretError> {
+    let path = dir.join("salt");
     read(&path)?.ok_or_else(|| IdentitySecretError::Read { path, source: io::ErrorKind::NotFound.into() })
 }
 
 /// `next` and `previous` exist only during a rotation.
-pub(super) fn read_keys(folder: &Path) -> Result<TagKeys, IdentitySecretError> {
-    let [current, next, previous] = ["current", "next", "previous"].map(|name| read(&folder.join(name)));
+pub(super) fn read_keys(dir: &Path) -> Result<TagKeys, IdentitySecretError> {
+    let [current, next, previous] = ["current", "next", "previous"].map(|name| read(&dir.join(name)));
     Ok(keys::tag_keys(current?, next?, previous?))
 }
 
@@ -46,19 +46,19 @@ mod tests {
 
     #[test]
     fn reads_keys_from_files() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("it can be written");
-        assert!(matches!(read_salt(folder.path()), Err(IdentitySecretError::Read { .. })));
-        assert_eq!(read_keys(folder.path()).expect("no keys"), TagKeys::default());
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("it can be written");
+        assert!(matches!(read_salt(dir.path()), Err(IdentitySecretError::Read { .. })));
+        assert_eq!(read_keys(dir.path()).expect("no keys"), TagKeys::default());
         write("salt", "00000000000000000000000000000001\n");
         write("current", "02000000000000000000000000000000");
         write("previous", "03000000000000000000000000000000");
-        assert_eq!(read_salt(folder.path()).expect("a salt"), Key { k0: 0, k1: 1 << 56 });
-        let keys = read_keys(folder.path()).expect("keys");
+        assert_eq!(read_salt(dir.path()).expect("a salt"), Key { k0: 0, k1: 1 << 56 });
+        let keys = read_keys(dir.path()).expect("keys");
         assert_eq!(keys.key(KeySlot::Current), Some(Key { k0: 2, k1: 0 }));
         assert_eq!(keys.key(KeySlot::Next), None);
         assert_eq!(keys.key(KeySlot::Previous), Some(Key { k0: 3, k1: 0 }));
         write("next", "x");
-        assert!(matches!(read_keys(folder.path()), Err(IdentitySecretError::Form { .. })));
+        assert!(matches!(read_keys(dir.path()), Err(IdentitySecretError::Form { .. })));
     }
 }

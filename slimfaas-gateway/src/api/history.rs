@@ -66,7 +66,7 @@ pub(super) fn record_action(history: &History, id: &FunctionId, action: QueueAct
         QueueAction::Pause => ("Queue paused by an operator", None),
         QueueAction::Resume => ("Queue resumed by an operator", None),
         QueueAction::Depths
-        | QueueAction::Element(_)
+        | QueueAction::QueuedRequest(_)
         | QueueAction::DeadLetters
         | QueueAction::DeadLetter(_)
         | QueueAction::History => return,

@@ -29,7 +29,7 @@ use crate::proxy::router::JobAction;
 use crate::proxy::visibility::is_inside;
 use crate::state::jobs::plan::RunPhase;
 use crate::state::queue::command::Limit;
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 /// Lists unknown fields of the body.
 const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
@@ -87,7 +87,7 @@ pub(super) async fn answer(
         JobAction::Schedule => schedule(jobs, &call, &id, &permitted()?).await,
         JobAction::Unschedule(schedule) => {
             permitted()?;
-            let schedule = ElementId::parse(schedule).ok_or(Rejection::NotFound)?;
+            let schedule = RequestId::parse(schedule).ok_or(Rejection::NotFound)?;
             let view = reads.run(move || reader.store.jobs().map_err(unavailable)).await;
             let known = view?.schedules.remove(&schedule);
             // Schedules of a definition cannot be deleted.
@@ -144,8 +144,8 @@ async fn find_run(
     jobs: &Jobs,
     job: &FunctionId,
     id: &str,
-) -> Result<(ElementId, RunPhase), Rejection> {
-    let id = ElementId::parse(id).ok_or(Rejection::NotFound)?;
+) -> Result<(RequestId, RunPhase), Rejection> {
+    let id = RequestId::parse(id).ok_or(Rejection::NotFound)?;
     let store = jobs.store.clone();
     let run = reads.run(move || store.jobs().map_err(unavailable)).await?.runs.remove(&id);
     let run = run.filter(|run| run.job == *job && !matches!(run.phase, RunPhase::Deleting { .. }));
@@ -193,7 +193,7 @@ fn checked(
     Ok(spec)
 }
 
-fn accepted(status: StatusCode, id: ElementId, job: &FunctionId, ignored: &[String]) -> Response<Body> {
+fn accepted(status: StatusCode, id: RequestId, job: &FunctionId, ignored: &[String]) -> Response<Body> {
     let mut response = json(&Id { id: id.to_string() });
     *response.status_mut() = status;
     if !ignored.is_empty() {
@@ -210,7 +210,7 @@ async fn read_logs(
     jobs: &Jobs,
     logs: &LogReader,
     job: &FunctionId,
-    id: ElementId,
+    id: RequestId,
     phase: RunPhase,
     follow: bool,
 ) -> Result<Response<Body>, Rejection> {

@@ -11,7 +11,7 @@ use crate::proxy::body::Body;
 use crate::proxy::rejection::Rejection;
 use crate::proxy::router::QueueAction;
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::{AttemptEnd, AttemptRecord, ElementId, ElementPhase};
+use crate::state::queue::element::{AttemptEnd, AttemptRecord, RequestId, RequestPhase};
 use crate::state::queue::request::{self, StoredRequest};
 use crate::store::{Store, StoredElement};
 
@@ -44,7 +44,7 @@ struct Depths {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ElementView {
+struct QueuedRequestView {
     id: String,
     state: &'static str,
     enqueued_at: String,
@@ -58,15 +58,15 @@ struct ElementView {
 /// A request that was searched by its id alone.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct FoundElement {
+struct FoundRequest {
     function: String,
     namespace: String,
     #[serde(flatten)]
-    element: ElementView,
+    element: QueuedRequestView,
 }
 
-impl FoundElement {
-    fn of(found: &StoredElement, element: ElementView) -> Self {
+impl FoundRequest {
+    fn of(found: &StoredElement, element: QueuedRequestView) -> Self {
         let FunctionId { namespace, name } = &found.function;
         Self { function: name.to_string(), namespace: namespace.to_string(), element }
     }
@@ -99,7 +99,7 @@ struct RequestView {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Page {
-    dead_letters: Vec<ElementView>,
+    dead_letters: Vec<QueuedRequestView>,
     /// `?after=` of the next page.
     next: Option<u64>,
 }
@@ -126,7 +126,7 @@ pub(super) async fn answer(
         QueueAction::Purge => {
             all(store, || Command::Purge { function: function.clone(), max: BATCH }).await.map(|n| json(&n))
         }
-        QueueAction::Element(id) => {
+        QueueAction::QueuedRequest(id) => {
             let id = parsed(id)?;
             reads.run(move || element(&reader, &of, id)).await.map(|element| json(&element))
         }
@@ -172,10 +172,10 @@ pub(super) async fn find_anywhere(
     super::catch_up(store).await?;
     let reader = store.clone();
     let find = move || match reader.element(id).map_err(unavailable)? {
-        Some(found) => Ok(FoundElement::of(&found, view(&found))),
+        Some(found) => Ok(FoundRequest::of(&found, view(&found))),
         None => {
             let ended = reader.ended(id).ok_or(Rejection::NotFound)?;
-            Ok(FoundElement::of(&ended, ElementView { state: "Succeeded", ..view(&ended) }))
+            Ok(FoundRequest::of(&ended, QueuedRequestView { state: "Succeeded", ..view(&ended) }))
         }
     };
     reads.run(find).await.map(|found| json(&found))
@@ -200,28 +200,28 @@ fn depths(store: &Store, function: &FunctionId) -> Result<Depths, Rejection> {
     })
 }
 
-fn parsed(id: &str) -> Result<ElementId, Rejection> {
-    ElementId::parse(id).ok_or(Rejection::NotFound)
+fn parsed(id: &str) -> Result<RequestId, Rejection> {
+    RequestId::parse(id).ok_or(Rejection::NotFound)
 }
 
-fn find(store: &Store, function: &FunctionId, id: ElementId) -> Result<StoredElement, Rejection> {
+fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<StoredElement, Rejection> {
     let found = store.element(id).map_err(unavailable)?;
     found.filter(|found| found.function == *function).ok_or(Rejection::NotFound)
 }
 
-fn find_dead(store: &Store, function: &FunctionId, id: ElementId) -> Result<StoredElement, Rejection> {
+fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<StoredElement, Rejection> {
     Some(find(store, function, id)?).filter(StoredElement::is_dead).ok_or(Rejection::NotFound)
 }
 
-fn element(store: &Store, function: &FunctionId, id: ElementId) -> Result<ElementView, Rejection> {
+fn element(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     find(store, function, id).map(|found| view(&found))
 }
 
-fn dead_letter(store: &Store, function: &FunctionId, id: ElementId) -> Result<ElementView, Rejection> {
+fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
     let request = store.request(found.id).map_err(unavailable)?;
     let request = request.and_then(|bytes| StoredRequest::decode(bytes).ok()).map(request_view);
-    Ok(ElementView { request, ..view(&found) })
+    Ok(QueuedRequestView { request, ..view(&found) })
 }
 
 /// The start of the page.
@@ -268,16 +268,16 @@ async fn pause(store: &Store, function: &FunctionId, paused: bool) -> Result<Res
     command(store, Command::Pause { function: function.clone(), paused }).await.map(|_| no_content())
 }
 
-fn view(found: &StoredElement) -> ElementView {
+fn view(found: &StoredElement) -> QueuedRequestView {
     let element = &found.element;
     let state = match element.phase {
-        ElementPhase::Ready => "Ready",
-        ElementPhase::Running { .. } => "Running",
-        ElementPhase::Accepted { .. } => "Accepted",
-        ElementPhase::Waiting => "Waiting",
-        ElementPhase::Dead { .. } => "Dead",
+        RequestPhase::Ready => "Ready",
+        RequestPhase::Running { .. } => "Running",
+        RequestPhase::Accepted { .. } => "Accepted",
+        RequestPhase::Waiting => "Waiting",
+        RequestPhase::Dead { .. } => "Dead",
     };
-    ElementView {
+    QueuedRequestView {
         id: found.id.to_string(),
         state,
         enqueued_at: time(element.enqueued_ms),
@@ -312,11 +312,11 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
 fn request_view(stored: StoredRequest) -> RequestView {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (body_bytes, body) = match &stored.body {
-        request::ElementBody::Inline(bytes) => {
+        request::QueuedBody::Inline(bytes) => {
             let start = &bytes[..bytes.len().min(BODY_SHOWN)];
             (bytes.len() as u64, std::str::from_utf8(start).ok().map(str::to_owned))
         }
-        request::ElementBody::File(file) => (file.bytes, None),
+        request::QueuedBody::File(file) => (file.bytes, None),
     };
     RequestView {
         method: stored.method,

@@ -28,7 +28,7 @@ use crate::queue::intake::QueueIntake;
 use crate::queue::removed;
 use crate::queue::worker::QueueWorker;
 use crate::readiness::{Readiness, ReadinessBlocker};
-use crate::state::queue::command::{Command, ElementLimits};
+use crate::state::queue::command::{Command, QueueQuota};
 use crate::state::queue::function::FunctionQueue;
 use crate::store::private;
 use crate::store::transport::{Calling, Lane, Transport, TransportError};
@@ -51,7 +51,7 @@ const LIMITS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// For the remaining nodes to fetch bodies from this one.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Default limit of all stored requests on large disks.
+/// Default limit of all queued requests on large disks.
 const TOTAL_BYTES_MAX: u64 = 8 << 30;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,15 +63,15 @@ const TAKES_PART_INTERVAL: Duration = Duration::from_millis(100);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reported by `/ready` if nothing can be stored.
-pub(super) const DAMAGED: &str = "asynchronous calls and jobs are unavailable: the store is damaged, see the log";
+pub(super) const CORRUPT: &str = "asynchronous calls and jobs are unavailable: the store is corrupt, see the log";
 
-/// In the store's folder.
-const BODIES_FOLDER: &str = "bodies";
+/// In the store's directory.
+const BODIES_DIR: &str = "bodies";
 
 #[derive(Debug, thiserror::Error)]
 pub enum AsynchronousError {
-    #[error("cannot use {folder} for stored requests: is it a directory that this process may write?")]
-    Folder { folder: PathBuf, source: io::Error },
+    #[error("cannot use {dir} for queued requests: is it a directory that this process may write?")]
+    Directory { dir: PathBuf, source: io::Error },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -86,7 +86,7 @@ pub(super) struct Asynchronous {
     bodies_worker: BodiesWorker,
     body_bytes: u64,
     effects: Effects,
-    limits: ElementLimits,
+    limits: QueueQuota,
     /// Whether the peers are known. `None`: there are none.
     listed: Option<watch::Receiver<bool>>,
     others: OtherGateways,
@@ -103,7 +103,7 @@ struct OtherGateways {
 impl OtherGateways {
     /// Resolves after a long wait for a leader, once no other gateway is ready: synchronous requests would have no
     /// gateway. While another one is ready, this one stays unready, which stops a rollout before it replaces the pods
-    /// that have stored calls.
+    /// that have queued requests.
     async fn none_is_ready(&self) {
         loop {
             tokio::time::sleep(LEADERLESS_AFTER).await;
@@ -137,12 +137,11 @@ impl OtherGateways {
 impl Asynchronous {
     pub(super) async fn open(
         config: &Config,
-        folder: PathBuf,
+        dir: PathBuf,
         table: &Arc<Table>,
         channel: Option<&Channel>,
     ) -> Result<Self, AsynchronousError> {
-        private::create_folder(&folder)
-            .map_err(|source| AsynchronousError::Folder { folder: folder.clone(), source })?;
+        private::create_dir(&dir).map_err(|source| AsynchronousError::Directory { dir: dir.clone(), source })?;
         let node = channel.map(Channel::node);
         let transport: Arc<dyn Transport> = match node {
             Some(node) => Arc::new(node.client()),
@@ -152,7 +151,7 @@ impl Asynchronous {
         let desired = channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired);
         let (store, store_worker, effects) = Store::open(StoreOptions {
             name: config.pod_name.as_str().into(),
-            folder: folder.clone(),
+            dir: dir.clone(),
             backend: None,
             writer: DiskWriter::Thread,
             transport,
@@ -166,13 +165,13 @@ impl Asynchronous {
         let store = store.with_unreached(unreached.clone());
         let (bodies, bodies_worker) = Bodies::open(BodiesOptions {
             name: config.pod_name.as_str().into(),
-            folder: folder.join(BODIES_FOLDER),
+            dir: dir.join(BODIES_DIR),
             reserve: config.queue.disk_reserve,
             store: store.clone(),
             client: node.map(PeerNetwork::client),
             peers: peers.clone(),
         })
-        .map_err(|source| AsynchronousError::Folder { folder: folder.join(BODIES_FOLDER), source })?;
+        .map_err(|source| AsynchronousError::Directory { dir: dir.join(BODIES_DIR), source })?;
         if let Some(node) = node {
             node.register(CallKind::BodyWrite, bodies.writes());
             node.register(CallKind::BodyRead, bodies.reads());
@@ -180,8 +179,8 @@ impl Asynchronous {
                 node.register(kind, Arc::new(store.clone()));
             }
         }
-        let disk = rustix::fs::statvfs(&folder)
-            .map_err(|source| AsynchronousError::Folder { folder: folder.clone(), source: source.into() })?;
+        let disk = rustix::fs::statvfs(&dir)
+            .map_err(|source| AsynchronousError::Directory { dir: dir.clone(), source: source.into() })?;
         let limits = limits(&config.queue, disk.f_blocks.saturating_mul(disk.f_frsize));
         tracing::info!(
             bytes = limits.total_bytes,
@@ -289,7 +288,7 @@ async fn run_store(worker: StoreWorker, listed: Option<watch::Receiver<bool>>, s
 async fn report_readiness(
     store: Store,
     bodies: Bodies,
-    limits: ElementLimits,
+    limits: QueueQuota,
     others: OtherGateways,
     readiness: Readiness,
     follows: ReadinessBlocker,
@@ -306,7 +305,7 @@ async fn report_readiness(
     };
     if is_lost {
         // Functions need no store. A peer that has its content may still appear.
-        readiness.impair(Some(DAMAGED));
+        readiness.impair(Some(CORRUPT));
     }
     drop(follows);
     if is_lost {
@@ -316,7 +315,7 @@ async fn report_readiness(
     store_limits(&store, limits, LIMITS_TIMEOUT).await;
 }
 
-/// Waits until this node has a leader, its vote, and the bodies of stored requests: a rollout continues once it is ready,
+/// Waits until this node has a leader, its vote, and the bodies of queued requests: a rollout continues once it is ready,
 /// and the next node may lose its disk.
 async fn takes_part(store: &Store, bodies: &Bodies) {
     let mut role = store.role();
@@ -335,7 +334,7 @@ async fn takes_part(store: &Store, bodies: &Bodies) {
 }
 
 /// Proposes the limits until they are stored, which may take long without a majority.
-async fn store_limits(store: &Store, limits: ElementLimits, timeout: Duration) {
+async fn store_limits(store: &Store, limits: QueueQuota, timeout: Duration) {
     let mut has_warned = false;
     loop {
         match store.propose(Command::Limits(limits), timeout).await {
@@ -349,12 +348,12 @@ async fn store_limits(store: &Store, limits: ElementLimits, timeout: Duration) {
     }
 }
 
-/// By default, stored requests take at most a quarter of the disk: a node that receives a snapshot has them twice, and the
+/// By default, queued requests take at most a quarter of the disk: a node that receives a snapshot has them twice, and the
 /// log, events and uploads need the rest.
-fn limits(options: &QueueLimits, disk_bytes: u64) -> ElementLimits {
+fn limits(options: &QueueQuota, disk_bytes: u64) -> QueueQuota {
     let total_bytes = options.total_bytes.unwrap_or((disk_bytes / 4).min(TOTAL_BYTES_MAX));
     let function_bytes = options.function_bytes.unwrap_or(total_bytes / 2);
-    ElementLimits {
+    QueueQuota {
         function_elements: options.function_elements,
         function_bytes,
         total_elements: options.total_elements,
@@ -504,7 +503,7 @@ mod tests {
             cluster.kill(name).await;
         }
         let store = cluster.store("a");
-        let limits = ElementLimits { function_elements: 0, ..ElementLimits::default() };
+        let limits = QueueQuota { function_elements: 0, ..QueueQuota::default() };
         let (tried, stored) = (store.clone(), store.clone());
         assert!(tried.propose(Command::Limits(limits), Duration::from_millis(50)).await.is_err(), "no majority");
         let mut storing = JoinSet::new();

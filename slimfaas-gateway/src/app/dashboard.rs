@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn the_link_has_the_token() {
-        let folder = tempfile::tempdir().expect("it can be created");
-        let file = folder.path().join("token");
+        let dir = tempfile::tempdir().expect("it can be created");
+        let file = dir.path().join("token");
         crate::proxy::token::create_file(&file).expect("it can be written");
         let token = RoleToken::in_file("administrator", file);
         let secret = token.current().expect("it is valid");

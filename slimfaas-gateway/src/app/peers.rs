@@ -8,10 +8,10 @@ use tokio::sync::watch;
 
 use crate::app::agents::{AgentService, FreezeService};
 use crate::app::source::Peers;
+use crate::concurrency_limit::{ConcurrencyLimiter, PeerPort};
 use crate::config::Config;
 use crate::drain;
 use crate::identity::table::IdentityTable;
-use crate::lending::{Lending, PeerPort};
 use crate::model::peer::{DesiredNodes, Peer};
 use crate::peer::activity::{Activity, PeerSilence};
 use crate::peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
@@ -24,7 +24,7 @@ pub(super) struct Channel {
     node: PeerNetwork,
     /// `None`: all gateways are in this process and share their table.
     activity: Option<Activity>,
-    lending: Option<Lending>,
+    concurrency_limit: Option<ConcurrencyLimiter>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,12 +54,12 @@ impl Channel {
             || Activity::new(&node, Arc::clone(table), peers.membership.clone(), move |function| wake.notify(function));
         let activity = (!peers.share_table).then(activity);
         let port = || PeerPort { client: node.client(), membership: peers.membership.clone() };
-        let lending = || Lending::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
-        let lending = (!peers.share_table).then(lending);
-        if let Some(lending) = &lending {
-            node.register(CallKind::Places, lending.service());
+        let concurrency_limit = || ConcurrencyLimiter::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
+        let concurrency_limit = (!peers.share_table).then(concurrency_limit);
+        if let Some(concurrency_limit) = &concurrency_limit {
+            node.register(CallKind::Permits, concurrency_limit.service());
         }
-        Ok(Self { peers: peers.clone(), node, activity, lending })
+        Ok(Self { peers: peers.clone(), node, activity, concurrency_limit })
     }
 
     /// What this node may scale.
@@ -117,8 +117,8 @@ impl Channel {
         };
         let (membership, listed, lending_end) = (self.peers.membership.clone(), self.peers.listed, end.clone());
         let lend = async move {
-            if let Some(lending) = self.lending {
-                lending.run(membership, listed, lending_end).await;
+            if let Some(concurrency_limit) = self.concurrency_limit {
+                concurrency_limit.run(membership, listed, lending_end).await;
             }
             Ok(())
         };

@@ -47,7 +47,7 @@ enum AgentCommand {
     Watchdog {
         /// Directory that is shared with the agent: `run --watchdog`
         #[arg(env = "SLIMFAAS_WATCHDOG")]
-        folder: PathBuf,
+        dir: PathBuf,
         /// Root of the cgroup v2 hierarchy [default: found as by `run`]
         #[arg(long, env = "SLIMFAAS_CGROUP")]
         cgroup: Option<PathBuf>,
@@ -60,11 +60,11 @@ enum AgentCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Load the kernel programs, print the verifier's statistics, and unload them
+    /// Load the eBPF programs, print the verifier's statistics, and unload them
     ///
     /// Attaches nothing. Requires CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN.
     Verify {
-        /// File of the kernel programs [default: the one next to this executable]
+        /// File of the eBPF programs [default: the one next to this executable]
         programs: Option<PathBuf>,
         /// Also load the program that freezing pods needs
         #[arg(long)]
@@ -97,7 +97,7 @@ fn main() -> ExitCode {
     let result = match arguments.command {
         AgentCommand::Check { json } => return check(json),
         AgentCommand::Run(options) => run(*options),
-        AgentCommand::Watchdog { folder, cgroup } => watchdog(&folder, cgroup),
+        AgentCommand::Watchdog { dir, cgroup } => watchdog(&dir, cgroup),
         AgentCommand::Verify { programs, freezing } => verify(programs.as_deref(), freezing),
         AgentCommand::Detach { pins } => detach(pins.as_deref()),
     };
@@ -133,13 +133,13 @@ fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
     Ok(String::new())
 }
 
-fn watchdog(folder: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
+fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
     log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true }, false)?;
     let root = match cgroup {
         Some(root) => root,
         None => AgentPaths::find_cgroups()?,
     };
-    agent::freezer::run_watchdog(folder, &root).context("the watchdog has failed")?;
+    agent::freezer::run_watchdog(dir, &root).context("the watchdog has failed")?;
     Ok(String::new())
 }
 

@@ -40,7 +40,7 @@ const EXIT_CONFIG: u8 = 64;
 /// After SIGTERM, for requests on their way; Kubernetes allows 30 s in total.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The Kafka companion of SlimFaas: brings the records of topics to functions
+/// The Kafka connector of SlimFaas: brings the records of topics to functions
 ///
 /// Options are environment variables: see docs/kafka.md.
 #[derive(Parser)]

@@ -39,7 +39,7 @@ const BLOCKING_END: Duration = Duration::from_secs(1);
 
 /// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that needs them.
 ///
-/// Try it: `slimfaas local up` in a folder with a slimfaas.local.yaml, then
+/// Try it: `slimfaas local up` in a directory with a slimfaas.local.yaml, then
 /// `curl localhost:30021/function/NAME/`.
 #[derive(Parser)]
 #[command(name = "slimfaas", version)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::folder::{FileCheck, PartialBody, Transfer, is_full};
+use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply};
 use super::{BodiesShared, add, blocking};
 use crate::clock;
 use crate::model::peer::Peer;
 use crate::peer::{CallKind, PeerClient};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,37 +43,37 @@ enum FetchOutcome {
     Absent,
     Unreachable,
     /// Its content did not match the digest.
-    Damaged,
+    Corrupt,
     Failed(io::Error),
 }
 
 /// The verified file of a body, at its beginning.
-pub(super) async fn open(shared: &Arc<BodiesShared>, id: ElementId, file: BodyFile) -> Result<std::fs::File, Missing> {
+pub(super) async fn open(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
     loop {
-        match shared.on_disk(move |folder| folder.verify(id, file)).await.map_err(|error| failed(&error))? {
+        match shared.on_disk(move |dir| dir.verify(id, file)).await.map_err(|error| failed(&error))? {
             FileCheck::Intact(opened) => return Ok(opened),
-            FileCheck::Damaged => set_aside(shared, id).await.map_err(|error| failed(&error))?,
+            FileCheck::Corrupt => set_aside(shared, id).await.map_err(|error| failed(&error))?,
             FileCheck::Absent => {}
         }
         obtain(shared, id, file).await?;
     }
 }
 
-/// Renames a damaged file, so that the body is fetched again.
-pub(super) async fn set_aside(shared: &Arc<BodiesShared>, id: ElementId) -> io::Result<()> {
-    add(&shared.stats.damaged);
+/// Renames a corrupt file, so that the body is fetched again.
+pub(super) async fn set_aside(shared: &Arc<BodiesShared>, id: RequestId) -> io::Result<()> {
+    add(&shared.stats.corrupt);
     tracing::warn!(
         element = %id,
-        "the body of a stored request is damaged on this node's disk; fetching it from a peer"
+        "the body of a queued request is corrupt on this node's disk; fetching it from a peer"
     );
-    shared.on_disk(move |folder| folder.set_aside(id)).await
+    shared.on_disk(move |dir| dir.set_aside(id)).await
 }
 
-/// Returns once the file is in the folder.
-pub(super) async fn obtain(shared: &Arc<BodiesShared>, id: ElementId, file: BodyFile) -> Result<(), Missing> {
+/// Returns once the file is in the directory.
+pub(super) async fn obtain(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
     loop {
         let settled = shared.settled.notified();
-        if shared.on_disk(move |folder| folder.has(id, file)).await.map_err(|error| failed(&error))? {
+        if shared.on_disk(move |dir| dir.has(id, file)).await.map_err(|error| failed(&error))? {
             return Ok(());
         }
         if !shared.is_incoming(id)
@@ -88,11 +88,11 @@ pub(super) async fn obtain(shared: &Arc<BodiesShared>, id: ElementId, file: Body
 /// The right to fetch a body, so that it is fetched once.
 pub(super) struct Claim<'a> {
     shared: &'a BodiesShared,
-    id: ElementId,
+    id: RequestId,
 }
 
 impl<'a> Claim<'a> {
-    pub(super) fn on(shared: &'a BodiesShared, id: ElementId) -> Option<Self> {
+    pub(super) fn on(shared: &'a BodiesShared, id: RequestId) -> Option<Self> {
         // The lock must be released first: dropping a claim takes it.
         let is_free = shared.fetching.lock().insert(id);
         is_free.then(|| Self { shared, id })
@@ -107,7 +107,7 @@ impl Drop for Claim<'_> {
 }
 
 /// Tries one peer after the other.
-async fn fetch(shared: &Arc<BodiesShared>, id: ElementId, file: BodyFile) -> Result<(), Missing> {
+async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
     let mut others = shared.others();
     // Ready peers first, each body beginning with another one.
     others.sort_by_key(|peer| !peer.ready);
@@ -121,18 +121,18 @@ async fn fetch(shared: &Arc<BodiesShared>, id: ElementId, file: BodyFile) -> Res
         match ask(shared, client, peer, id, file).await {
             FetchOutcome::Got => {
                 add(&shared.stats.repaired);
-                tracing::debug!(element = %id, from = %peer.name, "fetched the body of a stored request");
+                tracing::debug!(element = %id, from = %peer.name, "fetched the body of a queued request");
                 return Ok(());
             }
             FetchOutcome::Absent => denied.push(Arc::clone(&peer.name)),
             FetchOutcome::Unreachable => {}
-            FetchOutcome::Damaged => {
+            FetchOutcome::Corrupt => {
                 denied.push(Arc::clone(&peer.name));
-                add(&shared.stats.damaged);
+                add(&shared.stats.corrupt);
                 tracing::warn!(
                     element = %id,
                     from = %peer.name,
-                    "received a damaged body of a stored request; trying the next peer"
+                    "received a corrupt body of a queued request; trying the next peer"
                 );
                 // Has the peer verify its file.
                 let _unanswered = call(client, peer, ReadCall::Suspect { id, file }).await.is_none();
@@ -149,10 +149,10 @@ async fn ask(
     shared: &Arc<BodiesShared>,
     client: &PeerClient,
     peer: &Peer,
-    id: ElementId,
+    id: RequestId,
     file: BodyFile,
 ) -> FetchOutcome {
-    let created = shared.on_disk(move |folder| PartialBody::create(folder, id, Transfer::Fetched, file.bytes)).await;
+    let created = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched, file.bytes)).await;
     let mut part = match created {
         Ok(part) => part,
         Err(error) => return FetchOutcome::Failed(error),
@@ -162,7 +162,7 @@ async fn ask(
         let read = ReadCall::Part { id, offset: part.written(), max: u32::try_from(wanted).unwrap_or(u32::MAX) };
         let data = match call(client, peer, read).await {
             Some(ReadReply::Part(data)) if !data.is_empty() && data.len() <= wanted => data,
-            Some(ReadReply::Part(_)) => return drop_part(part, FetchOutcome::Damaged).await,
+            Some(ReadReply::Part(_)) => return drop_part(part, FetchOutcome::Corrupt).await,
             Some(ReadReply::Absent) => return drop_part(part, FetchOutcome::Absent).await,
             Some(ReadReply::Missing(_)) | None => return drop_part(part, FetchOutcome::Unreachable).await,
         };
@@ -172,7 +172,7 @@ async fn ask(
         }
     }
     if part.content() != file {
-        return drop_part(part, FetchOutcome::Damaged).await;
+        return drop_part(part, FetchOutcome::Corrupt).await;
     }
     match blocking(move || part.finish()).await {
         Ok(_file) => FetchOutcome::Got,

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::folder::{FileCheck, PartialBody, Transfer, is_full};
+use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply, WriteCall, WriteReply};
-use super::{BodiesShared, blocking, fetch, upkeep};
+use super::{BodiesShared, blocking, fetch, maintenance};
 use crate::clock::{self, Tick};
 use crate::peer::{PeerService, ServiceError, ServiceFuture};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 
 /// Bodies that arrive from peers at the same time. Each peer sends at most `UPLOADS_MAX`.
@@ -52,7 +52,7 @@ impl PeerService for BodyWrites {
                 Ok(written) => Ok(written.encode()),
                 Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
                 Err(error) => {
-                    tracing::warn!(%error, "failed to write the body of a stored request");
+                    tracing::warn!(%error, "failed to write the body of a queued request");
                     Err(ServiceError(error.to_string()))
                 }
             }
@@ -66,7 +66,7 @@ impl PeerService for BodyReads {
             let read = ReadCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
             let found = match read {
                 ReadCall::Part { id, offset, max } => self.0.give(id, offset, max).await,
-                ReadCall::Missing => upkeep::missing(&self.0).await.map(ReadReply::Missing),
+                ReadCall::Missing => maintenance::missing(&self.0).await.map(ReadReply::Missing),
                 ReadCall::Suspect { id, file } => self.0.verify(id, file).await,
             };
             found.map(|found| found.encode()).map_err(|error| ServiceError(error.to_string()))
@@ -78,7 +78,7 @@ impl IncomingBody {
     fn take(
         &self,
         shared: &BodiesShared,
-        id: ElementId,
+        id: RequestId,
         offset: u64,
         expected: u64,
         data: &[u8],
@@ -86,7 +86,7 @@ impl IncomingBody {
         let mut coming = self.part.lock();
         let end = offset.saturating_add(data.len() as u64);
         if coming.is_none() && offset == 0 {
-            *coming = Some(PartialBody::create(&shared.folder, id, Transfer::Pushed, expected)?);
+            *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed, expected)?);
         }
         let Some(part) = &mut *coming else { return Ok(WriteReply::Unknown) };
         let done = WriteReply::Done { node: shared.node() };
@@ -124,14 +124,14 @@ impl IncomingBody {
 }
 
 impl BodiesShared {
-    async fn take(self: &Arc<Self>, id: ElementId, offset: u64, expected: u64, data: Bytes) -> io::Result<WriteReply> {
+    async fn take(self: &Arc<Self>, id: RequestId, offset: u64, expected: u64, data: Bytes) -> io::Result<WriteReply> {
         let Some(incoming) = self.incoming(id, offset) else { return Ok(WriteReply::Unknown) };
         let shared = Arc::clone(self);
         blocking(move || incoming.take(&shared, id, offset, expected, &data)).await
     }
 
     /// The incoming body with this id. A first part begins one.
-    fn incoming(&self, id: ElementId, offset: u64) -> Option<Arc<IncomingBody>> {
+    fn incoming(&self, id: RequestId, offset: u64) -> Option<Arc<IncomingBody>> {
         let mut all = self.incoming.lock();
         if let Some(known) = all.get(&id) {
             known.touch();
@@ -146,7 +146,7 @@ impl BodiesShared {
         Some(incoming)
     }
 
-    async fn finish(self: &Arc<Self>, id: ElementId, file: BodyFile) -> io::Result<WriteReply> {
+    async fn finish(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<WriteReply> {
         let known = self.incoming.lock().get(&id).cloned();
         let shared = Arc::clone(self);
         let finished = blocking(move || {
@@ -156,7 +156,7 @@ impl BodiesShared {
             };
             let written = match written {
                 // A repeated call, whose first answer was lost; or this node has fetched the body.
-                Ok(WriteReply::Unknown) if shared.folder.has(id, file)? => Ok(WriteReply::Done { node: shared.node() }),
+                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(WriteReply::Done { node: shared.node() }),
                 written => written,
             };
             shared.incoming.lock().remove(&id);
@@ -167,7 +167,7 @@ impl BodiesShared {
         finished
     }
 
-    async fn discard(self: &Arc<Self>, id: ElementId) -> io::Result<WriteReply> {
+    async fn discard(self: &Arc<Self>, id: RequestId) -> io::Result<WriteReply> {
         let known = self.incoming.lock().remove(&id);
         let shared = Arc::clone(self);
         let discarded = blocking(move || {
@@ -176,7 +176,7 @@ impl BodiesShared {
             }
             // If the state cannot be read, the body is kept.
             if shared.store.body(id).is_ok_and(|body| body.is_none()) {
-                shared.folder.remove(id)?;
+                shared.dir.remove(id)?;
             }
             Ok(WriteReply::Done { node: shared.node() })
         });
@@ -185,19 +185,19 @@ impl BodiesShared {
         discarded
     }
 
-    async fn give(self: &Arc<Self>, id: ElementId, offset: u64, max: u32) -> io::Result<ReadReply> {
+    async fn give(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
         let max = usize::try_from(max).unwrap_or(PART_BYTES).min(PART_BYTES);
-        let read = self.on_disk(move |folder| folder.read(id, offset, max)).await?;
+        let read = self.on_disk(move |dir| dir.read(id, offset, max)).await?;
         Ok(read.map_or(ReadReply::Absent, |bytes| ReadReply::Part(bytes.into())))
     }
 
-    /// A peer received damaged content from here.
-    async fn verify(self: &Arc<Self>, id: ElementId, file: BodyFile) -> io::Result<ReadReply> {
+    /// A peer received corrupt content from here.
+    async fn verify(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<ReadReply> {
         // Files that no element names are ignored.
         if self.store.body(id).ok().flatten() != Some(file) {
             return Ok(ReadReply::Absent);
         }
-        if let FileCheck::Damaged = self.on_disk(move |folder| folder.verify(id, file)).await? {
+        if let FileCheck::Corrupt = self.on_disk(move |dir| dir.verify(id, file)).await? {
             fetch::set_aside(self, id).await?;
             self.incomplete.notify_one();
         }
@@ -205,7 +205,7 @@ impl BodiesShared {
     }
 
     /// Whether a peer is sending the body.
-    pub(super) fn is_incoming(&self, id: ElementId) -> bool {
+    pub(super) fn is_incoming(&self, id: RequestId) -> bool {
         self.incoming.lock().get(&id).is_some_and(|incoming| incoming.silence() < STALLED_AFTER)
     }
 
@@ -234,7 +234,7 @@ impl BodiesShared {
 impl BodiesShared {
     /// Begins as many bodies as peers may send, and returns whether one more is rejected.
     pub(super) fn has_limit_of_incoming(&self) -> bool {
-        let id = |number: usize| ElementId((number as u128).to_be_bytes());
+        let id = |number: usize| RequestId((number as u128).to_be_bytes());
         let taken = (0..INCOMING_MAX).all(|number| self.incoming(id(number), 0).is_some());
         taken && self.incoming(id(INCOMING_MAX), 0).is_none() && self.incoming(id(0), 5).is_some()
     }

@@ -1,6 +1,6 @@
 //! Nodes in one process, with real disks, real stores and real peer ports.
 
 pub(crate) mod cluster;
-mod damage;
+mod corruption;
 mod failures;
 mod life;

@@ -11,12 +11,12 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::folder::{PartialBody, Transfer, is_full};
+use super::dir::{PartialBody, Transfer, is_full};
 use super::wire::{self, PART_BYTES, PART_HEAD_BYTES, WriteCall, WriteReply};
 use super::{BodiesShared, UploadFailure, add, blocking};
 use crate::clock;
 use crate::peer::{CallError, CallKind, PeerClient};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 
 /// For one of the `UPLOADS_MAX` permits.
@@ -116,7 +116,7 @@ impl Upload {
 
 /// An upload for [`run`].
 pub(super) struct UploadTask {
-    id: ElementId,
+    id: RequestId,
     part: PartialBody,
     expected: u64,
     pieces: mpsc::Receiver<Piece>,
@@ -126,7 +126,7 @@ pub(super) struct UploadTask {
 
 pub(super) async fn begin(
     shared: &Arc<BodiesShared>,
-    id: ElementId,
+    id: RequestId,
     declared: Option<u64>,
 ) -> Result<Upload, UploadError> {
     let begun = try_begin(shared, id, declared.unwrap_or(0)).await;
@@ -136,7 +136,7 @@ pub(super) async fn begin(
     begun
 }
 
-async fn try_begin(shared: &Arc<BodiesShared>, id: ElementId, expected: u64) -> Result<Upload, UploadError> {
+async fn try_begin(shared: &Arc<BodiesShared>, id: RequestId, expected: u64) -> Result<Upload, UploadError> {
     let permit = tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&shared.permits).acquire_owned());
     let permit = permit.await.map_err(|_elapsed| UploadError::Busy)?.map_err(|_closed| UploadError::Failed)?;
     let mut role = shared.store.role();
@@ -144,7 +144,7 @@ async fn try_begin(shared: &Arc<BodiesShared>, id: ElementId, expected: u64) -> 
     if !is_majority_possible(shared) {
         return Err(UploadError::NoMajority);
     }
-    let part = shared.on_disk(move |folder| PartialBody::create(folder, id, Transfer::Pushed, expected)).await;
+    let part = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed, expected)).await;
     let part = part.map_err(|error| failed(&error))?;
     let (pieces, pieces_out) = mpsc::channel(1);
     let (done, done_out) = oneshot::channel();
@@ -182,7 +182,7 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
 /// Writes data until the body is stored. `Err(None)`: the client abandoned it.
 async fn receive(
     copies: &mut BodyCopies,
-    id: ElementId,
+    id: RequestId,
     mut part: PartialBody,
     expected: u64,
     mut pieces: mpsc::Receiver<Piece>,
@@ -211,7 +211,7 @@ async fn receive(
 /// Writes the buffered data, and prepares the buffer for the next part.
 async fn write(
     copies: &mut BodyCopies,
-    id: ElementId,
+    id: RequestId,
     mut part: PartialBody,
     expected: u64,
     buffer: &mut BytesMut,
@@ -228,7 +228,7 @@ async fn write(
     Ok(part)
 }
 
-async fn finish(copies: &mut BodyCopies, id: ElementId, part: PartialBody) -> Result<BodyFile, UploadError> {
+async fn finish(copies: &mut BodyCopies, id: RequestId, part: PartialBody) -> Result<BodyFile, UploadError> {
     let file = part.content();
     let end = WriteCall::Finish { id, file }.encode();
     let (finished, ()) = tokio::join!(blocking(move || part.finish()), copies.send(&end));

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::state::codec::{Codec, DecodeError, Reader, Result, Writer};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 
 /// Bytes of a body in one call. Uploads hold about four of them in memory; smaller ones would make the overhead of a
@@ -17,11 +17,11 @@ pub(super) const PART_HEAD_BYTES: usize = 1 + 16 + 8 + 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteCall {
     /// `expected`: the length of the body, as far as it is known.
-    Part { id: ElementId, offset: u64, expected: u64, data: Bytes },
+    Part { id: RequestId, offset: u64, expected: u64, data: Bytes },
     /// The body is complete. Answered once it is on the disk.
-    Finish { id: ElementId, file: BodyFile },
+    Finish { id: RequestId, file: BodyFile },
     /// The upload failed, or its element was rejected.
-    Discard { id: ElementId },
+    Discard { id: RequestId },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +38,11 @@ pub(super) enum WriteReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadCall {
     /// Up to `max` bytes.
-    Part { id: ElementId, offset: u64, max: u32 },
+    Part { id: RequestId, offset: u64, max: u32 },
     /// Asks how many bodies the peer lacks, and has it fetch them now.
     Missing,
     /// The peer's content did not match the digest: it should verify its file.
-    Suspect { id: ElementId, file: BodyFile },
+    Suspect { id: RequestId, file: BodyFile },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) enum ReadReply {
 
 impl WriteCall {
     /// The head of a part, with room for its data.
-    pub(super) fn part(id: ElementId, offset: u64, expected: u64) -> BytesMut {
+    pub(super) fn part(id: RequestId, offset: u64, expected: u64) -> BytesMut {
         let mut writer = Writer::with_capacity(PART_HEAD_BYTES + PART_BYTES);
         writer.byte(1);
         writer.raw(&id.0);
@@ -89,11 +89,11 @@ impl WriteCall {
         let mut reader = Reader::new(bytes.clone());
         let write = match reader.byte()? {
             1 => {
-                let (id, offset, expected) = (ElementId::read(&mut reader)?, reader.fixed()?, reader.fixed()?);
+                let (id, offset, expected) = (RequestId::read(&mut reader)?, reader.fixed()?, reader.fixed()?);
                 return Ok(Self::Part { id, offset, expected, data: bytes.slice(PART_HEAD_BYTES..) });
             }
-            2 => Self::Finish { id: ElementId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
-            3 => Self::Discard { id: ElementId::read(&mut reader)? },
+            2 => Self::Finish { id: RequestId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
+            3 => Self::Discard { id: RequestId::read(&mut reader)? },
             _ => return Err(DecodeError("has an unknown kind of call")),
         };
         reader.end()?;
@@ -151,9 +151,9 @@ impl ReadCall {
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes);
         let read = match reader.byte()? {
-            1 => Self::Part { id: ElementId::read(&mut reader)?, offset: reader.number()?, max: reader.narrow()? },
+            1 => Self::Part { id: RequestId::read(&mut reader)?, offset: reader.number()?, max: reader.narrow()? },
             2 => Self::Missing,
-            3 => Self::Suspect { id: ElementId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
+            3 => Self::Suspect { id: RequestId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
             _ => return Err(DecodeError("has an unknown kind of call")),
         };
         reader.end()?;
@@ -195,7 +195,7 @@ pub(super) fn is_finish(call: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    const ID: ElementId = ElementId([9; 16]);
+    const ID: RequestId = RequestId([9; 16]);
     const FILE: BodyFile = BodyFile { digest: [7; 32], bytes: 1 << 40 };
 
     #[test]

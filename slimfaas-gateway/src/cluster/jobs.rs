@@ -11,7 +11,7 @@ use super::seen_runs::SeenRuns;
 use crate::model::function::FunctionId;
 use crate::model::job::{JobSpec, RunSpec};
 use crate::model::problem::Problem;
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 /// Executes runs. All requests are idempotent, since another gateway may repeat them.
 pub trait JobRunner: Send + Sync + 'static {
@@ -58,7 +58,7 @@ pub struct ClusterJob {
 /// Determines the run's name in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunName {
-    pub id: ElementId,
+    pub id: RequestId,
     pub job: FunctionId,
 }
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn names_are_stable_and_unique() {
         let name = |job: &str, id| RunName { id, job: FunctionId::new("demo", job) }.text();
-        let id = ElementId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
+        let id = RequestId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         assert_eq!(name("fib_1", id), name("fib-1", id));
         assert!(name("report", id).starts_with("report-slimfaas-job-"), "{}", name("report", id));
         assert!(name("_a_", id).starts_with("a--slimfaas-job-"));
@@ -134,7 +134,7 @@ mod tests {
             entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
             entropy
         };
-        let names: BTreeSet<String> = (0..10_000).map(|n| name("job", ElementId::new(1, entropy(n)))).collect();
+        let names: BTreeSet<String> = (0..10_000).map(|n| name("job", RequestId::new(1, entropy(n)))).collect();
         assert_eq!(names.len(), 10_000);
     }
 }

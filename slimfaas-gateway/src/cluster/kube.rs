@@ -11,9 +11,9 @@ mod jobs;
 mod lease;
 pub mod node;
 mod peer_key;
+mod permissions;
 mod pod;
 mod proof;
-mod rights;
 mod scale;
 mod serving;
 mod watches;
@@ -34,8 +34,8 @@ use slimfaas_ebpf::contract::{Identity, Key};
 use self::events::{Announcements, Announcer};
 use self::index::Index;
 use self::jobs::KubeJobs;
+use self::permissions::MissingPermissions;
 use self::pod::PodOwner;
-use self::rights::MissingRights;
 use self::workload::Workload;
 use crate::cluster::logs::{LogError, LogStream, ReplicaLog};
 use crate::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
@@ -83,7 +83,7 @@ pub struct KubeCluster {
     alone: watch::Sender<bool>,
     identities: watch::Sender<Arc<IdentityTable>>,
     peer_keys: watch::Sender<Arc<Keys>>,
-    rights: MissingRights,
+    permissions: MissingPermissions,
     jobs: KubeJobs,
 }
 
@@ -114,7 +114,7 @@ impl KubeCluster {
             alone: watch::Sender::new(true),
             identities: watch::Sender::default(),
             peer_keys: watch::Sender::default(),
-            rights: MissingRights::default(),
+            permissions: MissingPermissions::default(),
             jobs: KubeJobs::new(),
             options,
         }))

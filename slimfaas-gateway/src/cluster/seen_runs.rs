@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::model::function::FunctionId;
 use crate::model::job::RunState;
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
-pub type SeenRuns = BTreeMap<ElementId, SeenRun>;
+pub type SeenRuns = BTreeMap<RequestId, SeenRun>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeenRun {

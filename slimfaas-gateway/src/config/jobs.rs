@@ -233,7 +233,7 @@ pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
         hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
     }
     let mut id = hash.to_be_bytes();
-    // UUID version 8, so that it differs from ids of stored requests.
+    // UUID version 8, so that it differs from ids of queued requests.
     id[6] = id[6] & 0x0f | 0x80;
     id[8] = id[8] & 0x3f | 0x80;
     ConfiguredSchedule { id, request }

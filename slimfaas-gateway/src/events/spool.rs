@@ -33,7 +33,7 @@ pub struct SpoolLimits {
 
 /// The files and their directory, which is emptied at start.
 pub struct Spool {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Shows other processes that the directory is in use.
     _lock: Option<File>,
     disk_reserve: u64,
@@ -54,17 +54,17 @@ pub enum SpoolError {
 
 impl Spool {
     /// Creates an empty directory with mode 0700. If that fails, the spool rejects all bodies.
-    pub fn open(folder: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
-        let (lock, made) = match prepare(&folder) {
+    pub fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
+        let (lock, made) = match prepare(&dir) {
             Ok(lock) => (Some(lock), Ok(())),
             Err(error) => (None, Err(error)),
         };
         let file_bytes = limits.file_bytes.or_else(|| {
-            let disk = rustix::fs::statvfs(&folder).ok()?;
+            let disk = rustix::fs::statvfs(&dir).ok()?;
             Some((disk.f_blocks.saturating_mul(disk.f_frsize) / 2).min(FILE_BYTES_MAX))
         });
         let budget = Budget::new(file_bytes.unwrap_or(0));
-        (Self { folder, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0) }, made)
+        (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0) }, made)
     }
 
     pub fn state(&self) -> BudgetState {
@@ -76,29 +76,29 @@ impl Spool {
         self.check_room()?;
         let grant = buffer.share_of(&self.budget, 0).map_err(|full| SpoolError::Full(full.limit))?;
         let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         let mut file = tokio::fs::File::create_new(&path).await.map_err(SpoolError::Disk)?;
         file.set_max_buf_size(WRITE_BYTES);
         Ok(SpoolWriter { spool: self, file, stored: SpoolFile { path, grant: Some(grant), bytes: 0 } })
     }
 
     fn check_room(&self) -> Result<(), SpoolError> {
-        let disk = rustix::fs::statvfs(&self.folder).map_err(|error| SpoolError::Disk(error.into()))?;
+        let disk = rustix::fs::statvfs(&self.dir).map_err(|error| SpoolError::Disk(error.into()))?;
         let room = disk.f_bavail.saturating_mul(disk.f_frsize);
         if room > self.disk_reserve { Ok(()) } else { Err(SpoolError::DiskFull) }
     }
 }
 
-fn prepare(folder: &Path) -> io::Result<File> {
+fn prepare(dir: &Path) -> io::Result<File> {
     let mut tries = 0..3;
     loop {
-        match std::fs::remove_dir_all(folder) {
+        match std::fs::remove_dir_all(dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _removed_or_absent => {}
         }
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        match lock(folder) {
-            Ok(lock) if folder.try_exists()? => return Ok(lock),
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        match lock(dir) {
+            Ok(lock) if dir.try_exists()? => return Ok(lock),
             Err(error) if tries.next().is_none() => return Err(error),
             // Before it is locked, another process that starts may delete it as abandoned.
             _taken => {}
@@ -106,8 +106,8 @@ fn prepare(folder: &Path) -> io::Result<File> {
     }
 }
 
-fn lock(folder: &Path) -> io::Result<File> {
-    let opened = File::open(folder)?;
+fn lock(dir: &Path) -> io::Result<File> {
+    let opened = File::open(dir)?;
     rustix::fs::flock(&opened, FlockOperation::NonBlockingLockExclusive)?;
     Ok(opened)
 }
@@ -133,7 +133,7 @@ pub fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
 impl Drop for Spool {
     fn drop(&mut self) {
         // Fails if it is not empty; the next start removes it then.
-        let _removed = std::fs::remove_dir(&self.folder).is_ok();
+        let _removed = std::fs::remove_dir(&self.dir).is_ok();
     }
 }
 
@@ -229,9 +229,9 @@ mod tests {
 
     const LIMITS: SpoolLimits = SpoolLimits { file_bytes: Some(200), disk_reserve: 0 };
 
-    fn spool(folder: &tempfile::TempDir, limits: SpoolLimits) -> Spool {
-        let (spool, made) = Spool::open(folder.path().join("events"), limits);
-        made.expect("a folder");
+    fn spool(dir: &tempfile::TempDir, limits: SpoolLimits) -> Spool {
+        let (spool, made) = Spool::open(dir.path().join("events"), limits);
+        made.expect("a directory");
         spool
     }
 
@@ -247,7 +247,7 @@ mod tests {
     }
 
     fn files(spool: &Spool) -> usize {
-        std::fs::read_dir(&spool.folder).expect("a folder").count()
+        std::fs::read_dir(&spool.dir).expect("a directory").count()
     }
 
     async fn settled(spool: &Spool, used: u64) {
@@ -262,8 +262,8 @@ mod tests {
 
     #[tokio::test]
     async fn deletes_the_file_with_the_event() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let spool = spool(&folder, LIMITS);
+        let dir = tempfile::tempdir().expect("a directory");
+        let spool = spool(&dir, LIMITS);
         let file = written(&spool, 1, &[4, 6, 1]).await.expect("fits");
         for _reader in 0..2 {
             let mut content = Vec::new();
@@ -278,8 +278,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_may_not_use_more_than_it_leaves_free() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let spool = spool(&folder, LIMITS);
+        let dir = tempfile::tempdir().expect("a directory");
+        let spool = spool(&dir, LIMITS);
         let half = written(&spool, 1, &[50, 50]).await.expect("half of it");
         assert!(matches!(written(&spool, 1, &[1]).await, Err(SpoolError::Full(200))));
         settled(&spool, 100).await;
@@ -292,22 +292,22 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_the_disk_reserve_and_deletes_old_files() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let limits = SpoolLimits { disk_reserve: u64::MAX, ..LIMITS };
-        let full = spool(&folder, limits);
+        let full = spool(&dir, limits);
         assert!(matches!(written(&full, 1, &[1]).await, Err(SpoolError::DiskFull)));
-        std::fs::write(full.folder.join("7"), "left").expect("writable");
-        assert_eq!(files(&spool(&folder, LIMITS)), 0);
+        std::fs::write(full.dir.join("7"), "left").expect("writable");
+        assert_eq!(files(&spool(&dir, LIMITS)), 0);
     }
 
     #[test]
     fn removes_directories_of_ended_processes() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let at = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| dir.path().join(name);
         let (_alive, made) = Spool::open(at("events-1"), LIMITS);
-        made.expect("a folder");
+        made.expect("a directory");
         for name in ["events-2", "events-3", "other"] {
-            std::fs::create_dir(at(name)).expect("a folder");
+            std::fs::create_dir(at(name)).expect("a directory");
             std::fs::write(at(name).join("0"), "left").expect("writable");
         }
         std::os::unix::fs::symlink(at("other"), at("events-4")).expect("a link");

@@ -35,7 +35,7 @@ const USAGE: &str = "\
 GET  /hello/{name}                   a greeting
 POST /fibonacci                      {\"input\": 10} gives {\"result\": 55}
 GET  /stream?chunks=10&delay_ms=100  a chunk at a time
-GET  /slow?ms=1000&cpu_ms=0          a response that takes its time, and that much processor time
+GET  /slow?ms=1000&cpu_ms=0          a response that takes its time, and that much CPU time
 GET  /load?value=10                  sets example_load, a metric of /metrics to scale by
 POST /echo                           the body, streamed back
 POST /upload                         the number of bytes in the body

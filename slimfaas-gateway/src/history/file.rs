@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn history_survives_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("history");
         assert!(read(&path).unwrap().is_none());
         let mut record = FunctionRecord::default();
         record.add(1000, HistoryKind::Errors, "Answered with 5xx".to_owned(), None, 3);
@@ -78,9 +78,9 @@ mod tests {
     }
 
     #[test]
-    fn damaged_and_later_files_are_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history");
+    fn corrupt_and_later_files_are_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("history");
         for text in ["", "{", r#"{"version":2,"functions":[]}"#] {
             std::fs::write(&path, text).unwrap();
             assert!(read(&path).is_err(), "{text}");

@@ -15,7 +15,7 @@ use crate::drain;
 use crate::scaler::explain::FunctionState;
 use crate::store::Store;
 
-/// The file of the history in the store's folder.
+/// The file of the history in the store's directory.
 const FILE: &str = "history";
 
 /// Least time between two looks at the queues, which a busy log changes thousands of times a second.
@@ -31,15 +31,15 @@ const MINUTE: u32 = 6;
 const FIVE_MINUTES: u32 = 30;
 
 impl History {
-    /// Follows until `end`, and then writes the file. `folder`: `None` keeps nothing over a restart.
+    /// Follows until `end`, and then writes the file. `dir`: `None` keeps nothing over a restart.
     pub async fn run(
         self: Arc<Self>,
         cluster: Arc<dyn Cluster>,
         store: Option<Store>,
-        folder: Option<PathBuf>,
+        dir: Option<PathBuf>,
         mut end: drain::Watch,
     ) {
-        let file = folder.map(|folder| folder.join(FILE));
+        let file = dir.map(|dir| dir.join(FILE));
         self.read(file.clone()).await;
         let mut applied = store.as_ref().map(Store::applied);
         let (mut ticks, mut next_tick) = (0_u32, clock::now() + TICK);

@@ -237,7 +237,7 @@ impl FunctionRecord {
         let Some(before) = self.queue.replace(read) else { return };
         if let Some(died) = read.died.checked_sub(before.died).filter(|died| *died > 0) {
             let count = u32::try_from(died).unwrap_or(u32::MAX);
-            self.add(now, HistoryKind::Queue, "Stored request became a dead letter".to_owned(), None, count);
+            self.add(now, HistoryKind::Queue, "Queued request became a dead letter".to_owned(), None, count);
         }
         if read.summary.paused != before.summary.paused {
             let text = if read.summary.paused { "Queue paused" } else { "Queue resumed" };

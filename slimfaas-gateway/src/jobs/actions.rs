@@ -13,7 +13,7 @@ use crate::model::function::FunctionId;
 use crate::model::job::{JobSpec, RunState, ScheduleRequest};
 use crate::state::jobs::command::{JobCommand, RunEnd};
 use crate::state::jobs::plan::{JobRun, JobsView, RunPhase};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 /// A request to the cluster about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum ClusterAction {
 pub struct RunActions {
     /// To be proposed to the log.
     pub commands: Vec<JobCommand>,
-    pub requests: Vec<(ElementId, ClusterAction)>,
+    pub requests: Vec<(RequestId, ClusterAction)>,
     /// When the next run expires, in milliseconds of the log's time.
     pub next_expiry_ms: Option<u64>,
 }
@@ -43,24 +43,24 @@ pub struct RunsInput<'a> {
     /// How many runs of a job may hold a slot. Undefined jobs have no entry.
     pub parallel: &'a BTreeMap<FunctionId, u32>,
     /// Queued runs whose dependencies are not ready.
-    pub blocked: &'a BTreeSet<ElementId>,
+    pub blocked: &'a BTreeSet<RequestId>,
     /// Runs with a request in progress, or in backoff.
-    pub busy: &'a BTreeSet<ElementId>,
+    pub busy: &'a BTreeSet<RequestId>,
     /// Created runs that have been absent from the cluster for a while.
-    pub missing: &'a BTreeSet<ElementId>,
+    pub missing: &'a BTreeSet<RequestId>,
     /// Queued runs whose job or dependency has not existed for very long.
-    pub hopeless: &'a BTreeSet<ElementId>,
+    pub hopeless: &'a BTreeSet<RequestId>,
 }
 
 /// Those of `runs` that were passed in every call for at least the duration.
 pub fn lasting(
-    since: &mut BTreeMap<ElementId, Instant>,
-    runs: &BTreeSet<ElementId>,
+    since: &mut BTreeMap<RequestId, Instant>,
+    runs: &BTreeSet<RequestId>,
     now: Instant,
     at_least: Duration,
-) -> BTreeSet<ElementId> {
+) -> BTreeSet<RequestId> {
     since.retain(|id, _| runs.contains(id));
-    let is_lasting = |id: &&ElementId| now.saturating_duration_since(*since.entry(**id).or_insert(now)) >= at_least;
+    let is_lasting = |id: &&RequestId| now.saturating_duration_since(*since.entry(**id).or_insert(now)) >= at_least;
     runs.iter().filter(is_lasting).copied().collect()
 }
 
@@ -98,7 +98,7 @@ pub fn for_runs(input: &RunsInput<'_>) -> RunActions {
     actions
 }
 
-fn for_started(id: ElementId, is_created: bool, input: &RunsInput<'_>, actions: &mut RunActions) {
+fn for_started(id: RequestId, is_created: bool, input: &RunsInput<'_>, actions: &mut RunActions) {
     let Some(seen) = input.seen.get(&id) else {
         if !is_created {
             actions.requests.push((id, ClusterAction::Create));
@@ -141,8 +141,8 @@ fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
 }
 
 /// All runs in the order in which they were queued.
-pub fn in_order(view: &JobsView) -> Vec<(ElementId, &JobRun)> {
-    let mut runs: Vec<(ElementId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
+pub fn in_order(view: &JobsView) -> Vec<(RequestId, &JobRun)> {
+    let mut runs: Vec<(RequestId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
     runs.sort_by_key(|(_, run)| run.order);
     runs
 }
@@ -157,7 +157,7 @@ pub struct ScheduleActions {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct DueSchedule {
-    pub schedule: ElementId,
+    pub schedule: RequestId,
     pub job: FunctionId,
     pub planned_ms: u64,
     pub request: ScheduleRequest,
@@ -200,10 +200,10 @@ pub fn for_schedules(
 }
 
 /// The schedules of definitions.
-pub fn configured(jobs: &BTreeMap<FunctionId, Arc<JobSpec>>) -> BTreeMap<ElementId, (&FunctionId, &ScheduleRequest)> {
+pub fn configured(jobs: &BTreeMap<FunctionId, Arc<JobSpec>>) -> BTreeMap<RequestId, (&FunctionId, &ScheduleRequest)> {
     jobs.iter()
         .flat_map(|(job, spec)| {
-            spec.schedules.iter().map(move |schedule| (ElementId(schedule.id), (job, &schedule.request)))
+            spec.schedules.iter().map(move |schedule| (RequestId(schedule.id), (job, &schedule.request)))
         })
         .collect()
 }
@@ -219,8 +219,8 @@ mod tests {
     use crate::config::jobs::configured as configured_schedule;
     use crate::state::jobs::plan::JobSchedule;
 
-    fn id(number: u8) -> ElementId {
-        ElementId([number; 16])
+    fn id(number: u8) -> RequestId {
+        RequestId([number; 16])
     }
 
     fn job() -> FunctionId {
@@ -388,7 +388,7 @@ mod tests {
         let own = configured_schedule("report", request.clone());
         let spec = JobSpec { schedules: vec![own.clone()], ..JobSpec::default() };
         let jobs = BTreeMap::from([(job(), Arc::new(spec))]);
-        let (own, asked, gone) = (ElementId(own.id), id(2), id(3));
+        let (own, asked, gone) = (RequestId(own.id), id(2), id(3));
         let text = Bytes::from(serde_json::to_string(&request).unwrap());
         let known = |last: &str, spec: &Bytes| JobSchedule { job: job(), last_ms: ms(last), spec: spec.clone() };
         let now = at("2026-03-03T01:00:00Z");

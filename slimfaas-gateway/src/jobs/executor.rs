@@ -13,7 +13,7 @@ use crate::model::job::RunSpec;
 use crate::state::jobs::command::{JobCommand, RunEnd};
 use crate::state::jobs::plan::{JobRun, RunPhase};
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::store::StoreError;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ fn record(jobs: &Jobs, command: &JobCommand) {
     }
 }
 
-pub(super) fn spec_of(jobs: &Jobs, id: ElementId) -> Result<Option<RunSpec>, StoreError> {
+pub(super) fn spec_of(jobs: &Jobs, id: RequestId) -> Result<Option<RunSpec>, StoreError> {
     let text = jobs.store.job_spec(id)?;
     Ok(text.map(|text| serde_json::from_slice(&text).unwrap_or_default()))
 }

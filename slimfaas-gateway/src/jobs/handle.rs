@@ -17,7 +17,7 @@ use crate::model::function::FunctionId;
 use crate::model::job::{RunSpec, ScheduleRequest};
 use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::command::{Command, Limit, Reply};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::store::{Entropy, Store, StoreError};
 use crate::telemetry::trace::TraceContext;
 use crate::telemetry::tracer::Tracer;
@@ -76,7 +76,7 @@ impl Jobs {
         spec: RunSpec,
         requester: Requester,
         sender: Option<TraceContext>,
-    ) -> Result<ElementId, JobsError> {
+    ) -> Result<RequestId, JobsError> {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
         let stored = self.propose(JobCommand::Run(run)).await;
@@ -85,7 +85,7 @@ impl Jobs {
     }
 
     /// Returns whether the run existed.
-    pub async fn delete(&self, id: ElementId) -> Result<bool, JobsError> {
+    pub async fn delete(&self, id: RequestId) -> Result<bool, JobsError> {
         Ok(self.propose(JobCommand::Delete { id }).await? == Reply::Done)
     }
 
@@ -94,7 +94,7 @@ impl Jobs {
         job: &FunctionId,
         request: &ScheduleRequest,
         requester: Requester,
-    ) -> Result<ElementId, JobsError> {
+    ) -> Result<RequestId, JobsError> {
         let (id, spec) = (new_id(), self.encoded(request)?);
         let (job_max, total_max) =
             (requester.share(self.limits.schedules_per_job), requester.share(self.limits.schedules));
@@ -103,7 +103,7 @@ impl Jobs {
     }
 
     /// Returns whether the schedule existed.
-    pub async fn unschedule(&self, id: ElementId) -> Result<bool, JobsError> {
+    pub async fn unschedule(&self, id: RequestId) -> Result<bool, JobsError> {
         Ok(self.propose(JobCommand::Unschedule { id }).await? == Reply::Done)
     }
 
@@ -112,7 +112,7 @@ impl Jobs {
         job: &FunctionId,
         mut spec: RunSpec,
         requester: Requester,
-        sender: impl FnOnce(ElementId) -> Option<TraceContext>,
+        sender: impl FnOnce(RequestId) -> Option<TraceContext>,
     ) -> Result<NewRun, JobsError> {
         let id = new_id();
         if let Some(sender) = sender(id) {
@@ -154,10 +154,10 @@ impl Requester {
     }
 }
 
-fn new_id() -> ElementId {
+fn new_id() -> RequestId {
     let mut entropy = [0; 10];
     Entropy.fill_bytes(&mut entropy);
-    ElementId::new(clock::unix_millis(), entropy)
+    RequestId::new(clock::unix_millis(), entropy)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! A definition and a request put together: what a run is. Pure.
 //!
 //! Callers from inside may change whatever the definition allows them to. Callers from outside may not choose what runs,
-//! with which rights, or what it waits for: they set arguments, and those variables that the job's owner lists. Variables
+//! with which permissions, or what it waits for: they set arguments, and those variables that the job's owner lists. Variables
 //! such as `LD_PRELOAD` or `NODE_OPTIONS` are code; no list of the dangerous ones would ever be complete.
 
 use std::collections::BTreeMap;

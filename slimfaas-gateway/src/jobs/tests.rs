@@ -27,7 +27,7 @@ use crate::model::job::{RunSpec, ScheduleRequest};
 use crate::proxy::wake::Wake;
 use crate::state::jobs::command::RunEnd;
 use crate::state::jobs::plan::RunPhase;
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::store::Store;
 use crate::store::tests::cluster::{Cluster, WAIT};
 use crate::table::Table;
@@ -45,7 +45,7 @@ impl Wake for NothingToWake {
 }
 
 /// The nodes, their workers, and the one cluster of processes that they share.
-struct Site {
+struct Fixture {
     stores: Cluster,
     processes: Arc<LocalCluster>,
     table: Arc<Table>,
@@ -53,13 +53,13 @@ struct Site {
     running: JoinSet<()>,
     /// The end of the workers, which is never triggered.
     _end: (drain::Trigger, drain::Watch),
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Site {
+impl Fixture {
     async fn new(jobs: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("slimfaas.local.yaml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("slimfaas.local.yaml");
         std::fs::write(&file, format!("schemaVersion: 1\njobs:\n{jobs}")).unwrap();
         let (manifest, _) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
         let state = StateDirectory::open(&manifest, false).unwrap();
@@ -69,12 +69,12 @@ impl Site {
         let mut running = JoinSet::new();
         running.spawn(Arc::clone(&processes).run(std::future::pending()));
         let stores = Cluster::of(&NODES).await;
-        let (end, _folder) = (drain::channel(), folder);
-        let mut site = Self { stores, processes, table, workers: BTreeMap::new(), running, _end: end, _folder };
+        let (end, _dir) = (drain::channel(), dir);
+        let mut fixture = Self { stores, processes, table, workers: BTreeMap::new(), running, _end: end, _dir };
         for node in NODES {
-            site.start_worker(node);
+            fixture.start_worker(node);
         }
-        site
+        fixture
     }
 
     fn jobs(&self, node: &str) -> Jobs {
@@ -181,16 +181,16 @@ const JOB: &str = "  report:\n    command: [/bin/true]\n    ttlSecondsAfterFinis
 /// fire once for that instant.
 async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     clock::simulate_utc(clock::now(), planned - chrono::TimeDelta::seconds(30));
-    let mut site = Site::new(JOB).await;
-    let leader = site.stores.leader().await;
+    let mut fixture = Fixture::new(JOB).await;
+    let leader = fixture.stores.leader().await;
     let job = FunctionId::new("default", "report");
     let asked = ScheduleRequest {
         schedule: "30 2 * * *".to_owned(),
         time_zone: Some("Europe/Paris".to_owned()),
         ..ScheduleRequest::default()
     };
-    site.jobs(&leader).schedule(&job, &asked, Requester::Inside).await.unwrap();
-    let store = site.stores.store(&leader);
+    fixture.jobs(&leader).schedule(&job, &asked, Requester::Inside).await.unwrap();
+    let store = fixture.stores.store(&leader);
     until("both schedules are known", || store.jobs().unwrap().schedules.len() == 2).await;
     // The worker sleeps until the firing according to the old clock, and must notice the new one.
     let now = clock::utc();
@@ -199,12 +199,12 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     clock::simulate_utc(clock::now(), begin);
     // Any change wakes the worker; here a schedule that does not fire.
     let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
-    site.jobs(&leader).schedule(&job, &far, Requester::Inside).await.unwrap();
+    fixture.jobs(&leader).schedule(&job, &far, Requester::Inside).await.unwrap();
     let wait = planned + chrono::TimeDelta::milliseconds(kill_after_ms) - clock::utc();
     tokio::time::sleep(wait.to_std().unwrap_or_default()).await;
-    site.kill(&leader).await;
+    fixture.kill(&leader).await;
 
-    let store = site.survivor();
+    let store = fixture.survivor();
     let done = || {
         let view = store.jobs().unwrap();
         view.runs.values().filter(|run| matches!(run.phase, RunPhase::Finished { end: RunEnd::Succeeded, .. })).count()
@@ -217,10 +217,10 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     assert_eq!(view.runs.len(), 2, "killed {kill_after_ms} ms after: {view:#?}");
     let last: Vec<u64> = view.schedules.values().map(|schedule| schedule.last_ms).collect();
     assert_eq!(last.iter().filter(|last| **last == millis(planned)).count(), 2, "{view:#?}");
-    let seen = site.processes.runs().borrow().clone().unwrap_or_default();
-    let of_processes: Vec<ElementId> = seen.keys().copied().collect();
+    let seen = fixture.processes.runs().borrow().clone().unwrap_or_default();
+    let of_processes: Vec<RequestId> = seen.keys().copied().collect();
     assert_eq!(of_processes, view.runs.keys().copied().collect::<Vec<_>>(), "each was one process");
-    site.running.shutdown().await;
+    fixture.running.shutdown().await;
 }
 
 #[test]
@@ -243,16 +243,16 @@ fn schedules_fire_once_across_daylight_saving_and_a_killed_leader() {
 #[tokio::test]
 async fn limits_concurrent_log_streams() {
     let script = "echo begun; exec sleep 600";
-    let site = Site::new(&format!("  report:\n    command: [/bin/sh, -c, '{script}']\n{ANNOTATIONS}")).await;
-    let jobs = site.jobs(&site.stores.leader().await);
+    let fixture = Fixture::new(&format!("  report:\n    command: [/bin/sh, -c, '{script}']\n{ANNOTATIONS}")).await;
+    let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
     let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
     let id = jobs.run(&job, spec, Requester::Inside, None).await.unwrap();
-    let is_running = || site.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id));
+    let is_running = || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id));
     until("it runs", is_running).await;
     let (logs, streamer) = logs::channel();
     let mut tasks = JoinSet::new();
-    tasks.spawn(streamer.run(site._end.1.clone()));
+    tasks.spawn(streamer.run(fixture._end.1.clone()));
     let run = RunName { id, job };
     let read = |run: &RunName| {
         let (runner, run) = (Arc::clone(&jobs.runner), run.clone());
@@ -273,7 +273,7 @@ async fn limits_concurrent_log_streams() {
         }
     };
     assert!(tokio::time::timeout(WAIT, room).await.is_ok(), "a closed stream frees its place");
-    let unknown_run = RunName { id: ElementId([1; 16]), job: run.job };
+    let unknown_run = RunName { id: RequestId([1; 16]), job: run.job };
     drop(readers);
     let unknown = async {
         while read(&unknown_run).await.err() != Some(LogError::Unknown) {
@@ -286,14 +286,14 @@ async fn limits_concurrent_log_streams() {
 #[tokio::test]
 async fn missed_instants_fire_once() {
     clock::simulate_utc(clock::now(), at("2026-01-01T00:00:00Z"));
-    let site = Site::new(JOB).await;
-    let store = site.survivor();
+    let fixture = Fixture::new(JOB).await;
+    let store = fixture.survivor();
     until("the schedule is known", || store.jobs().unwrap().schedules.len() == 1).await;
     // Four days later, and a change that wakes the worker.
     clock::simulate_utc(clock::now(), at("2026-01-05T12:00:00Z"));
     let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
-    let leader = site.stores.leader().await;
-    site.jobs(&leader).schedule(&FunctionId::new("default", "report"), &far, Requester::Inside).await.unwrap();
+    let leader = fixture.stores.leader().await;
+    fixture.jobs(&leader).schedule(&FunctionId::new("default", "report"), &far, Requester::Inside).await.unwrap();
     until("it has fired", || store.jobs().unwrap().runs.len() == 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = store.jobs().unwrap();
@@ -304,15 +304,16 @@ async fn missed_instants_fire_once() {
 
 #[tokio::test]
 async fn a_run_starts_after_a_panic_of_the_first_attempt() {
-    let mut site = Site::new(&format!("  report:\n    command: [/bin/true]\n{ANNOTATIONS}")).await;
-    let runner = Arc::new(PanicsOnce { processes: Arc::clone(&site.processes), has_panicked: AtomicBool::new(false) });
+    let mut fixture = Fixture::new(&format!("  report:\n    command: [/bin/true]\n{ANNOTATIONS}")).await;
+    let runner =
+        Arc::new(PanicsOnce { processes: Arc::clone(&fixture.processes), has_panicked: AtomicBool::new(false) });
     for node in NODES {
-        site.start_worker_with(node, Arc::<PanicsOnce>::clone(&runner));
+        fixture.start_worker_with(node, Arc::<PanicsOnce>::clone(&runner));
     }
-    let jobs = site.jobs(&site.stores.leader().await);
+    let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
     let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
     let id = jobs.run(&job, spec, Requester::Inside, None).await.unwrap();
-    until("it has run", || site.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id))).await;
+    until("it has run", || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id))).await;
     assert!(runner.has_panicked.load(Ordering::Relaxed));
 }

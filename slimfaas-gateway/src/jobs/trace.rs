@@ -9,14 +9,14 @@ use super::handle::Jobs;
 use crate::clock;
 use crate::model::job::{EnvVar, RunSpec};
 use crate::state::jobs::command::{JobCommand, RunEnd};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::telemetry::trace::{SpanId, TraceContext};
 use crate::telemetry::tracer::Message;
 
 const VARIABLE: &str = "TRACEPARENT";
 
 /// The span of a run: the random half of its id, so that every node knows it.
-pub(super) fn span_of(run: ElementId) -> SpanId {
+pub(super) fn span_of(run: RequestId) -> SpanId {
     let random = u64::from_be_bytes(run.0[8..].try_into().expect("half of sixteen bytes"));
     SpanId(NonZeroU64::new(random).unwrap_or(NonZeroU64::MIN))
 }
@@ -35,7 +35,7 @@ pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
 }
 
 /// Spans of the run's process become children of the run's own span.
-pub(super) fn hand_over(jobs: &Jobs, run: ElementId, spec: &mut RunSpec) {
+pub(super) fn hand_over(jobs: &Jobs, run: RequestId, spec: &mut RunSpec) {
     let context = read(spec).filter(|context| jobs.tracer.is_some() && context.is_sampled);
     let variable = spec.environments.iter_mut().find(|variable| variable.name == VARIABLE);
     if let (Some(context), Some(variable)) = (context, variable) {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn keeps_the_context_that_was_set_first() {
-        let id = ElementId::parse("0190a6b0-0000-7000-8000-000000000001").expect("an id");
+        let id = RequestId::parse("0190a6b0-0000-7000-8000-000000000001").expect("an id");
         let context = |span| TraceContext { span, ..TraceContext::parse(HEADER.as_bytes()).expect("valid") };
         let mut spec = RunSpec::default();
         assert_eq!(read(&spec), None);

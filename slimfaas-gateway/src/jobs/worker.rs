@@ -25,7 +25,7 @@ use crate::model::spec::Dependency;
 use crate::proxy::wake::Wake;
 use crate::state::jobs::command::JobCommand;
 use crate::state::jobs::plan::{JobsView, RunPhase};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::store::{Role, Store, StoreError};
 use crate::table::Table;
 
@@ -63,18 +63,18 @@ pub struct JobsWorker {
     cluster: Arc<dyn Cluster>,
     wake: Arc<dyn Wake>,
     /// Dependencies of queued and started runs.
-    depends: BTreeMap<ElementId, Vec<String>>,
+    depends: BTreeMap<RequestId, Vec<String>>,
     /// Failed requests: how often, and when they are repeated.
-    failed: BTreeMap<ElementId, (u32, Instant)>,
+    failed: BTreeMap<RequestId, (u32, Instant)>,
     /// Successful requests, which are not repeated before the given time, since watches lag.
-    done: BTreeMap<ElementId, (ClusterAction, Instant)>,
+    done: BTreeMap<RequestId, (ClusterAction, Instant)>,
     /// Created runs that the cluster does not show, and since when.
-    missing: BTreeMap<ElementId, Instant>,
+    missing: BTreeMap<RequestId, Instant>,
     /// Queued runs whose job or dependency does not exist, and since when.
-    hopeless: BTreeMap<ElementId, Instant>,
+    hopeless: BTreeMap<RequestId, Instant>,
     /// Runs with a request in progress.
-    busy: BTreeMap<ElementId, task::Id>,
-    requests: JoinSet<(ElementId, ClusterAction, Result<(), RetryLater>)>,
+    busy: BTreeMap<RequestId, task::Id>,
+    requests: JoinSet<(RequestId, ClusterAction, Result<(), RetryLater>)>,
 }
 
 impl JobsWorker {
@@ -227,7 +227,7 @@ impl JobsWorker {
 
     /// The runs whose dependencies are not ready, and the queued ones with a dependency that does not exist. Wakes
     /// dependencies that are not ready, and keeps the others awake.
-    fn blocked(&self, view: &JobsView) -> (BTreeSet<ElementId>, BTreeSet<ElementId>) {
+    fn blocked(&self, view: &JobsView) -> (BTreeSet<RequestId>, BTreeSet<RequestId>) {
         let (table, now) = (self.table.view(), Tick::of(clock::now()));
         let (mut blocked, mut without) = (BTreeSet::new(), BTreeSet::new());
         for (id, names) in &self.depends {
@@ -289,7 +289,7 @@ impl JobsWorker {
 
     /// Sends a request to the cluster, unless it was sent a moment ago or too many are in progress. The next pass repeats
     /// the decision.
-    fn request(&mut self, id: ElementId, action: ClusterAction, view: &JobsView, seen: &SeenRuns) {
+    fn request(&mut self, id: RequestId, action: ClusterAction, view: &JobsView, seen: &SeenRuns) {
         let is_done = self.done.get(&id).is_some_and(|(done, _)| *done == action);
         let (run, seen) = (view.runs.get(&id), seen.get(&id));
         let Some(job) = run.map(|run| &run.job).or(seen.map(|seen| &seen.job)) else { return };
@@ -305,7 +305,7 @@ impl JobsWorker {
         self.busy.insert(id, request.id());
     }
 
-    fn ended(&mut self, ended: Result<(ElementId, ClusterAction, Result<(), RetryLater>), JoinError>) {
+    fn ended(&mut self, ended: Result<(RequestId, ClusterAction, Result<(), RetryLater>), JoinError>) {
         let (id, action, result) = match ended {
             Ok(ended) => ended,
             Err(panicked) => {
@@ -326,7 +326,7 @@ impl JobsWorker {
         }
     }
 
-    fn back_off(&mut self, id: ElementId) {
+    fn back_off(&mut self, id: RequestId) {
         JobStats::count(&self.jobs.stats.not_taken);
         let (first, longest) = BACKOFF;
         let times = self.failed.get(&id).map_or(0, |(times, _)| *times);

@@ -1,4 +1,4 @@
-//! Options of the companion, from environment variables. The names that the original has mean the same; bindings without
+//! Options of the connector, from environment variables. The names that the original has mean the same; bindings without
 //! `Deliver` consume nothing, as there.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Counts of the companion, as text for Prometheus. The names and labels of the original's three metrics are the same.
+//! Counts of the connector, as text for Prometheus. The names and labels of the original's three metrics are the same.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

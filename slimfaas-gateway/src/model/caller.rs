@@ -7,7 +7,7 @@ use crate::model::visibility::Trust;
 pub enum Caller {
     /// Not a known workload.
     Outside,
-    /// A web page of another site in an internal browser. It has the rights of an external caller.
+    /// A web page of another site in an internal browser. It has the permissions of an external caller.
     Page,
     /// A pod (or, locally, a process) of a known workload.
     Pod { workload: FunctionId, trust: Trust },
@@ -22,7 +22,7 @@ pub enum Caller {
 pub enum Access {
     /// What every client may see.
     None,
-    /// Everything but logs and stored requests; no changes.
+    /// Everything but logs and queued requests; no changes.
     Viewer,
     Administrator,
 }

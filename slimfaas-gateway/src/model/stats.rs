@@ -135,13 +135,13 @@ pub struct StoreState {
 pub struct BodyState {
     pub files: u64,
     pub bytes: u64,
-    /// Bodies of stored requests that this node lacks.
+    /// Bodies of queued requests that this node lacks.
     pub missing: u64,
     pub stored: u64,
     /// Failed uploads by reason.
     pub refused: Vec<(&'static str, u64)>,
     pub repaired: u64,
-    pub damaged: u64,
+    pub corrupt: u64,
     pub swept: u64,
 }
 

@@ -28,10 +28,10 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
 
 /// TCP sockets in the network of a process, those of its servers included. Costs far less than to count connections.
 pub fn sockets_of(proc: &Path, process: u32) -> io::Result<u64> {
-    let folder = proc.join(process.to_string()).join("net");
+    let dir = proc.join(process.to_string()).join("net");
     // Without IPv6, the second file does not exist.
-    let text = fs::read_to_string(folder.join("sockstat"))?
-        + &fs::read_to_string(folder.join("sockstat6")).unwrap_or_default();
+    let text =
+        fs::read_to_string(dir.join("sockstat"))? + &fs::read_to_string(dir.join("sockstat6")).unwrap_or_default();
     Ok(sockets(&text))
 }
 
@@ -99,8 +99,8 @@ mod tests {
                 .fold(head.to_owned(), |table, (at, row)| format!("{table}\n   {at}: {row} 00000000"))
         };
         let server = "00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A";
-        let proc = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(proc.path().join("7/net")).expect("a folder");
+        let proc = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
         let check = |rows: &[&str], expected| {
             fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
             assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), expected, "{rows:?}");

@@ -381,7 +381,7 @@ proptest! {
 
     /// Whatever a function puts at any place of its document, the others' stay usable.
     #[test]
-    fn damaged_documents_are_repaired(at in 0..DOCUMENTS.len(), place: prop::sample::Index, junk in junk()) {
+    fn corrupt_documents_are_repaired(at in 0..DOCUMENTS.len(), place: prop::sample::Index, junk in junk()) {
         let (name, text) = DOCUMENTS[at];
         let mut document: Value = serde_json::from_str(text).unwrap();
         let mut place = place.index(count(&document));

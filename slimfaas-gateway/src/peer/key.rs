@@ -214,9 +214,9 @@ mod tests {
 
     #[test]
     fn accepts_a_missing_file_but_not_an_invalid_one() {
-        let folder = std::env::temp_dir().join(format!("slimfaas-key-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let file = folder.join("key");
+        let dir = std::env::temp_dir().join(format!("slimfaas-key-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let file = dir.join("key");
         let source = KeySource::File(file.clone());
         assert_eq!(source.read().unwrap(), Keys::default());
         std::fs::write(&file, "short").unwrap();
@@ -225,7 +225,7 @@ mod tests {
         assert!(matches!(source.read(), Err(KeyError::TooLarge(_))));
         std::fs::write(&file, "k".repeat(32)).unwrap();
         assert_eq!(source.read().unwrap(), Keys::parse(&"k".repeat(32)).unwrap());
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]

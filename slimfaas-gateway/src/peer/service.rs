@@ -22,7 +22,7 @@ pub enum CallKind {
     /// The identity policy, read by node agents.
     Agent = 6,
     /// Places of functions that limit their parallel calls.
-    Places = 7,
+    Permits = 7,
     /// Pods that may be frozen, reported by node agents.
     Freeze = 8,
 }
@@ -44,7 +44,7 @@ impl CallKind {
         Self::BodyWrite,
         Self::BodyRead,
         Self::Agent,
-        Self::Places,
+        Self::Permits,
         Self::Freeze,
     ];
 
@@ -63,7 +63,7 @@ impl CallKind {
             // A thousand pods of a node, with names of the greatest length.
             Self::Freeze => PayloadLimits { request: MIB, reply: 16 * KIB },
             // Small: these calls wait for others to end, and must not delay transfers.
-            Self::Places => PayloadLimits { request: 16 * KIB, reply: 16 * KIB },
+            Self::Permits => PayloadLimits { request: 16 * KIB, reply: 16 * KIB },
         }
     }
 
@@ -75,7 +75,7 @@ impl CallKind {
             Self::BodyWrite => "body-write",
             Self::BodyRead => "body-read",
             Self::Agent => "agent",
-            Self::Places => "places",
+            Self::Permits => "places",
             Self::Freeze => "freeze",
         }
     }

@@ -20,12 +20,12 @@ use crate::proxy::pace::Pace;
 const RESERVE: u64 = 64;
 
 /// The budget of one connection or request, released when dropped.
-pub(super) type Admitted = Grant<(), Occupant>;
+pub(super) type Admitted = Grant<(), BudgetHolder>;
 
 #[derive(Clone)]
 pub struct Admission {
-    open: Arc<Budget<(), Occupant>>,
-    reserve: Arc<Budget<(), Occupant>>,
+    open: Arc<Budget<(), BudgetHolder>>,
+    reserve: Arc<Budget<(), BudgetHolder>>,
 }
 
 impl Admission {
@@ -44,76 +44,76 @@ impl Admission {
 
     /// Admits an accepted connection, into the reserve if the budget is exhausted.
     pub(super) fn connection(&self, client: IpAddr, pace: &Arc<Pace>) -> Result<Admitted, Exhausted> {
-        let occupant = |kind| Arc::new(Occupant { kind, task: Mutex::new(OccupantTask::Starting) });
-        self.open.take(client, (), 1, occupant(OccupantKind::Connection(Arc::clone(pace)))).or_else(|_exhausted| {
+        let holder = |kind| Arc::new(BudgetHolder { kind, task: Mutex::new(HolderTask::Starting) });
+        self.open.take(client, (), 1, holder(HolderKind::Connection(Arc::clone(pace)))).or_else(|_exhausted| {
             let accepted = Tick::of(clock::now());
-            self.reserve.take(client, (), 1, occupant(OccupantKind::Reserve(accepted)))
+            self.reserve.take(client, (), 1, holder(HolderKind::Reserve(accepted)))
         })
     }
 
     /// Admits a further concurrent request on a connection.
     pub(super) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
-        let occupant = Occupant { kind: OccupantKind::Request, task: Mutex::new(OccupantTask::Running(task)) };
-        self.open.take(client, (), 1, Arc::new(occupant))
+        let holder = BudgetHolder { kind: HolderKind::Request, task: Mutex::new(HolderTask::Running(task)) };
+        self.open.take(client, (), 1, Arc::new(holder))
     }
 }
 
 /// A connection or request that holds budget. Revoking it aborts its task, which closes the connection or resets the
 /// stream.
-pub struct Occupant {
-    kind: OccupantKind,
-    task: Mutex<OccupantTask>,
+pub struct BudgetHolder {
+    kind: HolderKind,
+    task: Mutex<HolderTask>,
 }
 
-enum OccupantKind {
+enum HolderKind {
     Connection(Arc<Pace>),
     /// A connection beyond the budget, and when it was accepted.
     Reserve(Tick),
     Request,
 }
 
-enum OccupantTask {
+enum HolderTask {
     Starting,
     Running(AbortHandle),
     Revoked,
 }
 
-impl Occupant {
+impl BudgetHolder {
     /// Sets the task that serves it; an upgraded connection gets a new one.
     pub(super) fn served_by(&self, task: AbortHandle) {
         let mut current = self.task.lock();
         match *current {
             // Another core revoked it before the task started.
-            OccupantTask::Revoked => task.abort(),
-            OccupantTask::Starting | OccupantTask::Running(_) => *current = OccupantTask::Running(task),
+            HolderTask::Revoked => task.abort(),
+            HolderTask::Starting | HolderTask::Running(_) => *current = HolderTask::Running(task),
         }
     }
 
     /// Only health probes are served.
     pub(super) fn is_reserve(&self) -> bool {
-        matches!(self.kind, OccupantKind::Reserve(_))
+        matches!(self.kind, HolderKind::Reserve(_))
     }
 
     pub(super) fn is_revoked(&self) -> bool {
-        matches!(*self.task.lock(), OccupantTask::Revoked)
+        matches!(*self.task.lock(), HolderTask::Revoked)
     }
 }
 
-impl Holding for Occupant {
+impl Holding for BudgetHolder {
     fn priority(&self, amount: u64) -> Priority {
         // Older is greater.
         let unused = |since: Tick| Priority::Unused(u64::MAX - since.0);
         match &self.kind {
             // Its requests hold budget of their own, and are revoked before it.
-            OccupantKind::Connection(pace) if pace.is_shared() => Priority::InUse(0),
-            OccupantKind::Connection(pace) => pace.unused_since().map_or(Priority::InUse(amount), unused),
-            OccupantKind::Reserve(since) => unused(*since),
-            OccupantKind::Request => Priority::InUse(amount),
+            HolderKind::Connection(pace) if pace.is_shared() => Priority::InUse(0),
+            HolderKind::Connection(pace) => pace.unused_since().map_or(Priority::InUse(amount), unused),
+            HolderKind::Reserve(since) => unused(*since),
+            HolderKind::Request => Priority::InUse(amount),
         }
     }
 
     fn revoke(&self) {
-        if let OccupantTask::Running(task) = std::mem::replace(&mut *self.task.lock(), OccupantTask::Revoked) {
+        if let HolderTask::Running(task) = std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked) {
             task.abort();
         }
     }

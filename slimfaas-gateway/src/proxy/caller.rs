@@ -26,7 +26,7 @@ use crate::proxy::streams::{Stream, Streams};
 use crate::table::activity::Live;
 use crate::table::edges::CallCounts;
 use crate::table::view::Function;
-use crate::telemetry::traffic::Proof;
+use crate::telemetry::traffic::IdentitySource;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -37,7 +37,7 @@ pub(crate) struct Connection {
     local: SocketAddr,
     /// The peer's address, for `X-Forwarded-For`.
     peer_header: HeaderValue,
-    /// The kernel's answer when the connection was accepted. The identity is fixed; its rights are looked up per
+    /// The kernel's answer when the connection was accepted. The identity is fixed; its permissions are looked up per
     /// request.
     kernel: Option<CallerReply>,
     /// Identified by address, if the kernel has no answer.
@@ -139,7 +139,7 @@ impl Connection {
     }
 
     /// The client that the request's resources are accounted to: the peer, or the last address in a trusted proxy's
-    /// `X-Forwarded-For`. It gives no rights.
+    /// `X-Forwarded-For`. It gives no permissions.
     pub(super) fn client(&self, headers: &HeaderMap) -> IpAddr {
         let last = || headers.get_all(&FORWARDED_FOR).iter().next_back()?.to_str().ok();
         self.client_behind(last)
@@ -167,7 +167,7 @@ impl Connection {
     /// question if that is a browser.
     pub(super) fn workload_now(&self) -> Option<Caller> {
         let kernel = self.kernel_workload();
-        let proof = if kernel.is_some() { Proof::Kernel } else { Proof::Address };
+        let proof = if kernel.is_some() { IdentitySource::Kernel } else { IdentitySource::Address };
         let caller = kernel.or_else(|| self.known_caller())?;
         self.core.gateway.stats.proven(proof);
         Some(caller)
@@ -176,10 +176,10 @@ impl Connection {
     async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
-            gateway.stats.proven(Proof::Kernel);
+            gateway.stats.proven(IdentitySource::Kernel);
             return caller;
         }
-        gateway.stats.proven(Proof::Address);
+        gateway.stats.proven(IdentitySource::Address);
         // Anew for each request: a pod can be known later than its first call, and its address can go to another one.
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;
@@ -191,7 +191,7 @@ impl Connection {
     fn kernel_workload(&self) -> Option<Caller> {
         let (reply, identities) = (self.kernel.as_ref()?, self.core.gateway.identities.as_ref()?);
         Some(match Verdict::from_u32(reply.verdict) {
-            // The tag is authentic. Rights follow from the gateway's current view, not from the agent's at connect time.
+            // The tag is authentic. Permissions follow from the gateway's current view, not from the agent's at connect time.
             Some(Verdict::Known | Verdict::Foreign) => identities.caller(reply.identity.0),
             Some(Verdict::Untagged | Verdict::Forged) | None => Caller::Outside,
         })

@@ -39,7 +39,7 @@ pub(super) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap 
     headers
 }
 
-/// Stored requests contain tokens and cookies of other callers, so no other origin may read them, even if listed. The
+/// Queued requests contain tokens and cookies of other callers, so no other origin may read them, even if listed. The
 /// history of a function names its callers, and its log may contain anything.
 fn is_readable_by_pages(path: &str) -> bool {
     let is_detail = path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'));

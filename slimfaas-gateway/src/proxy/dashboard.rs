@@ -112,12 +112,14 @@ fn admit(gateway: &Gateway, head: &request::Parts) -> Result<Access, Rejection> 
     if head.headers.contains_key(&FROM_DASHBOARD) { Ok(access) } else { Err(Untrusted::NotDashboard.into()) }
 }
 
-/// Whether the route changes something, calls a function, or shows logs or the content of stored requests.
+/// Whether the route changes something, calls a function, or shows logs or the content of queued requests.
 fn needs_administrator(route: &Route<'_>) -> bool {
     match route {
         Route::Function(_) | Route::Async(_) | Route::Callback(_) | Route::Event(_) => true,
         Route::Queue(route) => match route.action {
-            QueueAction::Depths | QueueAction::Element(_) | QueueAction::DeadLetters | QueueAction::History => false,
+            QueueAction::Depths | QueueAction::QueuedRequest(_) | QueueAction::DeadLetters | QueueAction::History => {
+                false
+            }
             QueueAction::Purge
             | QueueAction::DeadLetter(_)
             | QueueAction::Replay(_)
@@ -146,9 +148,10 @@ fn needs_administrator(route: &Route<'_>) -> bool {
             OwnRoute::WakeAll | OwnRoute::Wake { .. } => true,
         },
         Route::Operator(OperatorRoute::Logs { .. }) => true,
-        Route::Operator(OperatorRoute::Element(_)) | Route::Stream { .. } | Route::Document(_) | Route::File(_) => {
-            false
-        }
+        Route::Operator(OperatorRoute::QueuedRequest(_))
+        | Route::Stream { .. }
+        | Route::Document(_)
+        | Route::File(_) => false,
     }
 }
 

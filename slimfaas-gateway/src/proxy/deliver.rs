@@ -1,4 +1,4 @@
-//! Delivers stored requests over a core's connections, one attempt each.
+//! Delivers queued requests over a core's connections, one attempt each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::telemetry::tracer::AttemptResult;
 /// timeout.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// One attempt to deliver a stored request.
+/// One attempt to deliver a queued request.
 pub struct Delivery {
     pub function: FunctionId,
     pub head: request::Parts,

@@ -159,7 +159,7 @@ fn admit(connection: &Connection, request: &PlainRequest) -> Option<Arc<Function
     if !function.is_some_and(|function| visibility::of_path(&function.spec, &call.path) == Visibility::Public) {
         let caller = connection.workload_now()?;
         let function = function?;
-        // Pages of other sites have fewer rights than the workload whose browser shows them.
+        // Pages of other sites have fewer permissions than the workload whose browser shows them.
         let is_page = request.origin.is_some();
         let _permit = visibility::decide(Visibility::Private, &caller, &function.id, &function.spec).ok()?;
         return (!is_page).then(|| Arc::clone(function));

@@ -25,7 +25,7 @@ use crate::state::queue::request::StoredHead;
 use crate::table::view::Function;
 use crate::telemetry::tracer::TRACEPARENT;
 
-/// The id of the stored request, for callers and functions.
+/// The id of the queued request, for callers and functions.
 pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id");
 
 /// How often its function was tried, this time included.
@@ -130,7 +130,7 @@ pub(super) fn prepare<'a>(
     Ok((intake, BodyLimits { bytes: limit, ..body_limits(&gateway.limits) }))
 }
 
-/// `stored`: the id of the stored request.
+/// `stored`: the id of the queued request.
 pub(super) fn answer(stored: Result<String, ForwardFailure>, mut outcome: RequestOutcome) -> Response<Body> {
     match stored {
         Ok(id) => {

@@ -18,7 +18,7 @@ use crate::proxy::rejection::Rejection;
 use crate::proxy::router::{JobAction, JobRoute};
 use crate::proxy::trace;
 use crate::proxy::upstream::ForwardFailure;
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::telemetry::trace::TraceContext;
 
 /// One request about jobs.
@@ -35,7 +35,7 @@ pub struct JobCall<'a> {
 
 /// In the extensions of a response: the run that was stored.
 #[derive(Clone, Copy)]
-pub struct StoredRun(pub ElementId);
+pub struct StoredRun(pub RequestId);
 
 pub(super) async fn serve(
     connection: &Connection,

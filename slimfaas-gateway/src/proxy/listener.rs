@@ -171,9 +171,9 @@ fn spawn_connection(
     server: Rc<auto::Builder<StreamExecutor>>,
     drain: drain::Watch,
 ) {
-    let occupant = Arc::clone(connection.admitted.holding());
+    let holder = Arc::clone(connection.admitted.holding());
     let serving = tokio::task::spawn_local(serve_connection(stream, connection, server, drain));
-    occupant.served_by(serving.abort_handle());
+    holder.served_by(serving.abort_handle());
 }
 
 async fn serve_connection(

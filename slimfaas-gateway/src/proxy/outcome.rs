@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, Response};
 
 use crate::clock::{self, Instant, Tick};
 use crate::drain;
-use crate::proxy::admission::Occupant;
+use crate::proxy::admission::BudgetHolder;
 use crate::proxy::body::Body;
 use crate::proxy::caller::Connection;
 use crate::proxy::rejection::{Rejection, Side};
@@ -102,7 +102,7 @@ impl RequestOutcome {
         self.connection.drain.clone()
     }
 
-    pub(super) fn occupant(&self) -> Arc<Occupant> {
+    pub(super) fn holder(&self) -> Arc<BudgetHolder> {
         Arc::clone(self.connection.admitted.holding())
     }
 

@@ -19,7 +19,7 @@ const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// Domains that only contain a cluster's Services. The first one is not a public top-level domain.
 const SERVICE_DOMAINS: [&str; 2] = [".svc", ".svc.cluster.local"];
 
-/// Why a request has only the rights of an arbitrary web page.
+/// Why a request has only the permissions of an arbitrary web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untrusted {
     #[error(

@@ -43,10 +43,10 @@ use crate::telemetry::events::EventStats;
 use crate::telemetry::tracer::TRACEPARENT;
 
 /// In the store's directory.
-const FOLDER: &str = "events";
+const DIR: &str = "events";
 
 /// Without a store: in the system's temporary directory, followed by the process id.
-const TEMPORARY_FOLDER: &str = "slimfaas-events-";
+const TEMPORARY_DIR: &str = "slimfaas-events-";
 
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
 const CHECKS_AT_ONCE: usize = 4;
@@ -71,33 +71,33 @@ struct ExternalTarget {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("failed to prepare {folder} for event bodies: {source} (check that it is a writable directory)")]
+#[error("failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)")]
 pub struct EventsError {
-    folder: std::path::PathBuf,
+    dir: std::path::PathBuf,
     source: io::Error,
 }
 
 impl Events {
     pub fn open(config: &Config) -> Result<Self, EventsError> {
-        let folder = match &config.store_directory {
-            Some(store) => store.join(FOLDER),
+        let dir = match &config.store_directory {
+            Some(store) => store.join(DIR),
             None => {
-                let folder = std::env::temp_dir().join(format!("{TEMPORARY_FOLDER}{}", std::process::id()));
-                if let Err(error) = spool::remove_abandoned(&folder, TEMPORARY_FOLDER) {
+                let dir = std::env::temp_dir().join(format!("{TEMPORARY_DIR}{}", std::process::id()));
+                if let Err(error) = spool::remove_abandoned(&dir, TEMPORARY_DIR) {
                     tracing::warn!(%error, "failed to remove event bodies of earlier processes");
                 }
-                folder
+                dir
             }
         };
         let limits = SpoolLimits { file_bytes: config.events.file_bytes, disk_reserve: config.queue.disk_reserve };
-        let (spool, made) = Spool::open(folder.clone(), limits);
+        let (spool, made) = Spool::open(dir.clone(), limits);
         match (made, &config.store_directory) {
             (Ok(()), _) => {}
-            (Err(source), Some(_store)) => return Err(EventsError { folder, source }),
+            (Err(source), Some(_store)) => return Err(EventsError { dir, source }),
             (Err(error), None) => {
                 // Small events need no file.
-                let folder = folder.display();
-                tracing::warn!(%error, %folder, "no directory for large events, rejecting them: set SlimFaas__Store__Directory");
+                let dir = dir.display();
+                tracing::warn!(%error, %dir, "no directory for large events, rejecting them: set SlimFaas__Store__Directory");
             }
         }
         Ok(Self {

@@ -49,7 +49,7 @@ pub enum Rejection {
     SlotTimeout {
         after: Duration,
     },
-    /// A limit of stored requests is reached.
+    /// A limit of queued requests is reached.
     QueueFull {
         limit: &'static str,
     },
@@ -61,7 +61,7 @@ pub enum Rejection {
     EventsFull {
         limit: &'static str,
     },
-    /// The disk for stored requests is nearly full, on this node or on too many others.
+    /// The disk for queued requests is nearly full, on this node or on too many others.
     StorageFull,
     /// The store has no quorum, or this gateway has no store.
     QueueUnavailable,
@@ -179,7 +179,7 @@ impl Rejection {
             Self::InvalidEvent(reason) | Self::UnsupportedEventFormat(reason) => reason.to_string(),
             Self::EventsFull { limit } => format!("too many events are being delivered already: the limit is {limit}"),
             Self::BuffersFull => "the memory for request bodies is in use, and this client holds most of it".to_owned(),
-            Self::StorageFull => "the disk for stored requests is nearly full".to_owned(),
+            Self::StorageFull => "the disk for queued requests is nearly full".to_owned(),
             Self::QueueUnavailable => "requests cannot be stored: no majority of the gateways is up, or this one has no store".to_owned(),
             Self::GatewayUnreached => {
                 "requests cannot be stored: another gateway runs, and this one cannot reach it".to_owned()

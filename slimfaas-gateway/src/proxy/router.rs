@@ -79,7 +79,7 @@ pub enum QueueAction<'a> {
     Depths,
     /// Deletes the requests that wait for a slot.
     Purge,
-    Element(&'a str),
+    QueuedRequest(&'a str),
     DeadLetters,
     DeadLetter(&'a str),
     Replay(&'a str),
@@ -115,8 +115,8 @@ pub enum JobAction<'a> {
 /// For administrators, and in part for viewers on the dashboard's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperatorRoute<'a> {
-    /// `/async-functions/-/elements/{id}`: a stored request of any function, also for a while after its end.
-    Element(&'a str),
+    /// `/async-functions/-/elements/{id}`: a queued request of any function, also for a while after its end.
+    QueuedRequest(&'a str),
     /// `/status-function/{name}/logs`
     Logs { name: &'a str, query: Option<&'a str> },
 }
@@ -168,7 +168,7 @@ pub fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Result<Route<'a>,
         return allow(method, "POST").map(|()| Route::Callback(Callback { name, element, status }));
     }
     if let Some(id) = path.strip_prefix("/async-functions/-/elements/").filter(|id| !id.contains('/')) {
-        return allow(method, "GET, HEAD").map(|()| Route::Operator(OperatorRoute::Element(id)));
+        return allow(method, "GET, HEAD").map(|()| Route::Operator(OperatorRoute::QueuedRequest(id)));
     }
     if let Some(rest) = path.strip_prefix("/async-functions/") {
         return queue_route(method, rest, target.query()).map(Route::Queue);
@@ -237,7 +237,7 @@ fn queue_route<'a>(method: &Method, rest: &'a str, query: Option<&'a str>) -> Re
     };
     let action = match *parts.as_slice() {
         ["queue"] => read_or_delete(QueueAction::Depths, QueueAction::Purge),
-        ["elements", id] => one("GET, HEAD", QueueAction::Element(id)),
+        ["elements", id] => one("GET, HEAD", QueueAction::QueuedRequest(id)),
         ["dead-letters"] => read_or_delete(QueueAction::DeadLetters, QueueAction::DeleteAll),
         ["dead-letters", "replay"] => one("POST", QueueAction::ReplayAll),
         ["dead-letters", id] => read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id)),

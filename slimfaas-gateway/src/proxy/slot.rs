@@ -10,7 +10,7 @@ use crate::proxy::rejection::Rejection;
 use crate::proxy::wake::WaitingRequest;
 use crate::table::Table;
 use crate::table::activity::Live;
-use crate::table::places::Places;
+use crate::table::places::Permits;
 use crate::table::view::{Endpoint, Function};
 
 /// Held while a request is in flight.
@@ -149,7 +149,7 @@ fn take<'f>(function: &'f Function, choose: impl FnOnce() -> Option<&'f Arc<Endp
 }
 
 /// Adds one unless that exceeds the places of this gateway.
-fn raise(counter: &AtomicU32, places: Option<&Places>, live: &Live) -> bool {
+fn raise(counter: &AtomicU32, places: Option<&Permits>, live: &Live) -> bool {
     let Some(places) = places else {
         counter.fetch_add(1, Ordering::SeqCst);
         return true;

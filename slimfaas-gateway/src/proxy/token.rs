@@ -157,8 +157,8 @@ mod tests {
 
     #[test]
     fn creates_a_valid_token_once() {
-        let folder = tempfile::tempdir().expect("it can be created");
-        let file = folder.path().join("token");
+        let dir = tempfile::tempdir().expect("it can be created");
+        let file = dir.path().join("token");
         let mut seen = Vec::new();
         for _ in 0..2 {
             create_file(&file).expect("it can be written");

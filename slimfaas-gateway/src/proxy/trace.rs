@@ -71,7 +71,7 @@ pub(super) fn end_send(trace: &mut Trace, id: Option<String>) {
     }
 }
 
-/// One attempt to deliver a stored request, whose headers then name it.
+/// One attempt to deliver a queued request, whose headers then name it.
 pub(super) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: &mut HeaderMap) -> DeliveryMarks {
     let tracer = gateway.tracer.as_ref()?;
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());

@@ -20,9 +20,9 @@ use crate::model::spec::CallPolicy;
 use crate::model::stats::{AsyncStats, BudgetState};
 use crate::proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX};
 use crate::proxy::rejection::Rejection;
-use crate::state::queue::command::{Command, ElementLimits, Enqueue, Limit, Reply};
-use crate::state::queue::element::{ElementId, Policy, RETRIES_MAX, RequestLocation};
-use crate::state::queue::request::{BodyFile, ElementBody};
+use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
+use crate::state::queue::element::{Policy, RETRIES_MAX, RequestId, RequestLocation};
+use crate::state::queue::request::{BodyFile, QueuedBody};
 use crate::store::{Store, StoreError};
 
 /// For a majority to have a request on its disks. Longer than an election.
@@ -42,7 +42,7 @@ pub struct QueueIntake(Arc<IntakeShared>);
 struct IntakeShared {
     store: Store,
     bodies: Bodies,
-    limits: ElementLimits,
+    limits: QueueQuota,
     stats: Arc<AsyncStats>,
     /// The limit of one body.
     body_bytes: u64,
@@ -60,7 +60,7 @@ impl QueueIntake {
     pub fn new(
         store: Store,
         bodies: Bodies,
-        limits: ElementLimits,
+        limits: QueueQuota,
         body_bytes: u64,
         memory_bytes: u64,
         stats: Arc<AsyncStats>,
@@ -88,12 +88,12 @@ impl QueueIntake {
 }
 
 impl IntakeShared {
-    fn next_id(&self) -> ElementId {
+    fn next_id(&self) -> RequestId {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let mut entropy = [0; 10];
         entropy[..8].copy_from_slice(&self.entropy.hash_one(count).to_be_bytes());
         entropy[8..].copy_from_slice(&self.entropy.hash_one((count, 1)).to_be_bytes()[..2]);
-        ElementId::new(clock::unix_millis(), entropy)
+        RequestId::new(clock::unix_millis(), entropy)
     }
 
     /// `written`: the part of the bytes that is already on the disk.
@@ -120,8 +120,8 @@ impl IntakeShared {
     }
 
     /// Stores a request, and returns its id.
-    async fn propose(&self, id: ElementId, request: Accepted, file: Option<BodyFile>) -> Result<String, NotStored> {
-        let body = file.map_or(ElementBody::Inline(request.body), ElementBody::File);
+    async fn propose(&self, id: RequestId, request: Accepted, file: Option<BodyFile>) -> Result<String, NotStored> {
+        let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
         let enqueue = Enqueue {
             id,
             function: request.function.id.clone(),
@@ -150,7 +150,7 @@ impl IntakeShared {
     }
 
     /// The function of an element never changes, so the check still holds when the command is applied.
-    async fn call_back(&self, function: &FunctionId, element: ElementId, succeeded: bool) -> Result<(), StoreError> {
+    async fn call_back(&self, function: &FunctionId, element: RequestId, succeeded: bool) -> Result<(), StoreError> {
         self.store.catch_up(STORE_TIMEOUT).await?;
         let store = self.store.clone();
         let found = tokio::task::spawn_blocking(move || store.element(element)).await;
@@ -201,7 +201,7 @@ impl Intake for QueueIntake {
     fn called_back<'a>(&'a self, function: &'a FunctionId, element: &'a str, succeeded: bool) -> IntakeFuture<'a, ()> {
         Box::pin(async move {
             // An invalid id belongs to no element.
-            let Some(element) = ElementId::parse(element) else { return Ok(()) };
+            let Some(element) = RequestId::parse(element) else { return Ok(()) };
             self.0.call_back(function, element, succeeded).await.map_err(|error| {
                 tracing::warn!(%error, %element, "failed to store a callback");
                 Rejection::QueueUnavailable
@@ -227,7 +227,7 @@ struct NotStored {
 
 struct Uploading {
     inbox: Arc<IntakeShared>,
-    id: ElementId,
+    id: RequestId,
     function: FunctionId,
     written: u64,
     upload: Upload,
@@ -283,7 +283,7 @@ struct FunctionUsage {
 }
 
 /// The limit that another request with a body of this size would exceed. `total`: elements and bytes of all functions.
-fn limit_reached(limits: &ElementLimits, total: (u64, u64), own: FunctionUsage, bytes: u64) -> Option<Limit> {
+fn limit_reached(limits: &QueueQuota, total: (u64, u64), own: FunctionUsage, bytes: u64) -> Option<Limit> {
     // A request without a body needs room for its head.
     let bytes = own.bytes.saturating_add(bytes.max(1));
     let free = (limits.total_elements.saturating_sub(total.0), limits.total_bytes.saturating_sub(total.1));
@@ -327,15 +327,15 @@ mod tests {
 
     #[test]
     fn a_function_uses_no_more_than_it_leaves_free() {
-        let limits = ElementLimits {
+        let limits = QueueQuota {
             function_elements: 30,
             function_bytes: 300,
             total_elements: 100,
             total_bytes: 1000,
-            ..ElementLimits::default()
+            ..QueueQuota::default()
         };
         #[track_caller]
-        fn check(limits: &ElementLimits, total: (u64, u64), own: (u64, u64, u64), bytes: u64, expected: Option<Limit>) {
+        fn check(limits: &QueueQuota, total: (u64, u64), own: (u64, u64, u64), bytes: u64, expected: Option<Limit>) {
             let own = FunctionUsage { pending: own.0, elements: own.1, bytes: own.2 };
             assert_eq!(limit_reached(limits, total, own, bytes), expected, "{total:?} {own:?} {bytes}");
         }

@@ -1,4 +1,4 @@
-//! Delivers the stored requests that the log assigns to this node, and reports the outcome to the log.
+//! Delivers the queued requests that the log assigns to this node, and reports the outcome to the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::proxy::deliver::{Content, Delivered, Delivery};
 use crate::proxy::enqueue::{ELEMENT_ID, TRY_NUMBER};
 use crate::proxy::wake::Wake;
 use crate::state::queue::command::Command;
-use crate::state::queue::element::{AttemptEnd, ElementId};
+use crate::state::queue::element::{AttemptEnd, RequestId};
 use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::request::{BodyFile, ElementBody, StoredRequest};
+use crate::state::queue::request::{BodyFile, QueuedBody, StoredRequest};
 use crate::store::{AssignedRequest, Effect, Effects, Store, StoreError};
 use crate::table::Table;
 use crate::table::view::Function;
@@ -62,8 +62,8 @@ pub struct QueueWorker {
     cores: Vec<mpsc::UnboundedSender<Delivery>>,
     stats: Arc<AsyncStats>,
     next_core: usize,
-    attempts: JoinSet<(ElementId, u32)>,
-    running: BTreeMap<(ElementId, u32), AbortHandle>,
+    attempts: JoinSet<(RequestId, u32)>,
+    running: BTreeMap<(RequestId, u32), AbortHandle>,
     /// Numbers of slots being proposed.
     asked: BTreeMap<FunctionId, (u32, AbortHandle)>,
     /// Functions whose proposal has ended, whether or not it was applied.
@@ -179,14 +179,14 @@ impl QueueWorker {
         let (store, stats) = (self.store.clone(), Arc::clone(&self.stats));
         let task = match call {
             // Sent before the task is spawned, so that calls begin in the order in which the log assigned them.
-            Some((head, ElementBody::Inline(body))) => {
+            Some((head, QueuedBody::Inline(body))) => {
                 let reported = send(core, function, head, Content::Whole(body), timeout);
                 self.attempts.spawn(async move {
                     let end = ended(&stats, reported).await;
                     conclude(&store, element, attempt, end).await
                 })
             }
-            Some((head, ElementBody::File(file))) => {
+            Some((head, QueuedBody::File(file))) => {
                 let (core, bodies) = (core.cloned(), self.bodies.clone());
                 self.attempts.spawn(async move {
                     let end = match open(&bodies, element, file, timeout).await {
@@ -200,7 +200,7 @@ impl QueueWorker {
             }
             // No retry could help.
             None => self.attempts.spawn(async move {
-                let end = AttemptEnd::Failed("the stored request cannot be read".to_owned());
+                let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
                 conclude(&store, element, attempt, end).await
             }),
         };
@@ -289,7 +289,7 @@ fn send(
 /// The body of an attempt, and what is left of its time.
 async fn open(
     bodies: &Bodies,
-    element: ElementId,
+    element: RequestId,
     file: BodyFile,
     timeout: Duration,
 ) -> Result<(Content, Duration), AttemptEnd> {
@@ -327,7 +327,7 @@ async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> At
     }
 }
 
-async fn conclude(store: &Store, element: ElementId, attempt: u32, end: AttemptEnd) -> (ElementId, u32) {
+async fn conclude(store: &Store, element: RequestId, attempt: u32, end: AttemptEnd) -> (RequestId, u32) {
     propose(store, Command::Complete { element, attempt, end }).await;
     (element, attempt)
 }
@@ -363,7 +363,7 @@ async fn propose(store: &Store, command: Command) {
     loop {
         match store.propose(command.clone(), PROPOSE_TIMEOUT).await {
             Ok(_)
-            | Err(StoreError::Stopped | StoreError::TooLarge | StoreError::Unopened(_) | StoreError::Damaged(_)) => {
+            | Err(StoreError::Stopped | StoreError::TooLarge | StoreError::Unopened(_) | StoreError::Corrupt(_)) => {
                 return;
             }
             Err(StoreError::Busy | StoreError::NotAccepted | StoreError::Divided | StoreError::Unknown) => {
@@ -385,7 +385,7 @@ async fn propose_once(store: &Store, command: Command) {
 fn head_and_body(
     stored: StoredRequest,
     assignment: &crate::state::queue::command::Assignment,
-) -> Option<(request::Parts, ElementBody)> {
+) -> Option<(request::Parts, QueuedBody)> {
     let mut request = Request::builder().method(stored.method.as_str()).uri(stored.path_and_query).body(()).ok()?;
     let headers = request.headers_mut();
     for (name, value) in stored.headers {

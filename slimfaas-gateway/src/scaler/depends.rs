@@ -1,7 +1,7 @@
 //! Dependencies among functions (`DependsOn`). Pure.
 //!
 //! A function keeps everything awake that it depends on, directly or not. Functions that depend on each other in a
-//! circle do not wait for each other, since none could ever start; the circle is reported.
+//! cycle do not wait for each other, since none could ever start; the cycle is reported.
 
 use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, VecDeque};
@@ -179,12 +179,12 @@ impl DependencyGraph {
         })
     }
 
-    /// What is wrong with the dependencies: circles, and names that mean nothing.
+    /// What is wrong with the dependencies: cycles, and names that mean nothing.
     pub fn problems(&self, other: impl Fn(&FunctionId, &Dependency) -> Option<bool>) -> Vec<(FunctionId, Problem)> {
         let mut problems = Vec::new();
-        for circle in self.circles(self.functions.keys()) {
-            let problem = Problem::new("DependsOn", describe(&circle));
-            problems.extend(circle.into_iter().map(|id| (id.clone(), problem.clone())));
+        for cycle in self.cycles(self.functions.keys()) {
+            let problem = Problem::new("DependsOn", describe(&cycle));
+            problems.extend(cycle.into_iter().map(|id| (id.clone(), problem.clone())));
         }
         for (id, edges) in &self.functions {
             let unknown =
@@ -194,34 +194,34 @@ impl DependencyGraph {
         problems
     }
 
-    /// Shortest circles, such that each of `ids` that is on some circle is on one of these. Each begins with one of
+    /// Shortest cycles, such that each of `ids` that is on some cycle is on one of these. Each begins with one of
     /// `ids` and does not repeat it.
-    pub fn circles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
+    pub fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
         let mut named = BTreeSet::new();
-        let mut circles = Vec::new();
+        let mut cycles = Vec::new();
         for id in ids {
             if !named.contains(id)
-                && let Some(circle) = self.shortest_circle(id)
+                && let Some(cycle) = self.shortest_cycle(id)
             {
-                named.extend(circle.iter().copied());
-                circles.push(circle);
+                named.extend(cycle.iter().copied());
+                cycles.push(cycle);
             }
         }
-        circles
+        cycles
     }
 
-    fn shortest_circle<'a>(&'a self, start: &'a FunctionId) -> Option<Vec<&'a FunctionId>> {
+    fn shortest_cycle<'a>(&'a self, start: &'a FunctionId) -> Option<Vec<&'a FunctionId>> {
         let mut came_from: BTreeMap<&FunctionId, &FunctionId> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(at) = queue.pop_front() {
             for to in self.direct_dependencies(at) {
                 if to == start {
-                    let mut circle = vec![at];
-                    while let Some(before) = came_from.get(circle.last().expect("starts with one")) {
-                        circle.push(before);
+                    let mut cycle = vec![at];
+                    while let Some(before) = came_from.get(cycle.last().expect("starts with one")) {
+                        cycle.push(before);
                     }
-                    circle.reverse();
-                    return Some(circle);
+                    cycle.reverse();
+                    return Some(cycle);
                 }
                 came_from.entry(to).or_insert_with(|| {
                     queue.push_back(to);
@@ -243,9 +243,9 @@ impl DependencyGraph {
     }
 }
 
-pub fn describe(circle: &[&FunctionId]) -> String {
-    let names: Vec<&str> = circle.iter().chain(circle.first()).map(|id| &*id.name).collect();
-    format!("circle {}; these functions do not wait for each other", names.join(" -> "))
+pub fn describe(cycle: &[&FunctionId]) -> String {
+    let names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|id| &*id.name).collect();
+    format!("cycle {}; these functions do not wait for each other", names.join(" -> "))
 }
 
 fn unknown_dependency(function: &FunctionId, dependency: &Dependency) -> Problem {
@@ -343,12 +343,12 @@ mod tests {
     }
 
     #[test]
-    fn functions_in_a_circle_do_not_wait_for_each_other() {
+    fn functions_in_a_cycle_do_not_wait_for_each_other() {
         check_blocker("a: a", &[], None);
         check_blocker("a: b; b: a", &[], None);
         check_blocker("a: b; b: c; c: a", &[], None);
         check_blocker("a: b d; b: a; d:", &[], Some(("d", BlockerKind::Function)));
-        // Outside the circle it is waited for as usual.
+        // Outside the cycle it is waited for as usual.
         check_blocker("a: b; b: c; c: b", &[], Some(("b", BlockerKind::Function)));
     }
 
@@ -371,14 +371,14 @@ mod tests {
     }
 
     #[test]
-    fn circles_and_unknown_names_are_reported() {
+    fn cycles_and_unknown_names_are_reported() {
         check_problems("a: b mysql; b:", &[]);
-        check_problems("a: a", &["a DependsOn: circle a -> a; these functions do not wait for each other"]);
+        check_problems("a: a", &["a DependsOn: cycle a -> a; these functions do not wait for each other"]);
         check_problems(
             "a: b; b: c; c: b",
             &[
-                "b DependsOn: circle b -> c -> b; these functions do not wait for each other",
-                "c DependsOn: circle b -> c -> b; these functions do not wait for each other",
+                "b DependsOn: cycle b -> c -> b; these functions do not wait for each other",
+                "c DependsOn: cycle b -> c -> b; these functions do not wait for each other",
             ],
         );
         check_problems(
@@ -426,7 +426,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(ready.len(), 8);
-            // And a function on a circle is reported exactly when it can reach itself.
+            // And a function on a cycle is reported exactly when it can reach itself.
             let reported: BTreeSet<FunctionId> = graph.problems(|_, _| None).into_iter().map(|(id, _)| id).collect();
             for (id, to) in ids.iter().zip(&edges) {
                 let circular = to.iter().any(|to| ids[*to] == *id || graph.dependents(id).contains(&ids[*to]));

@@ -100,7 +100,7 @@ pub struct LastCall<'a> {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueSummary {
-    /// Stored requests that are still to be delivered.
+    /// Queued requests that are still to be delivered.
     pub pending: u64,
     pub dead: u64,
     pub paused: bool,
@@ -415,7 +415,7 @@ fn requests(count: u64) -> String {
 }
 
 fn stored(count: u64) -> String {
-    format!("{count} stored request{}", plural(count))
+    format!("{count} queued request{}", plural(count))
 }
 
 fn plural(count: u64) -> &'static str {

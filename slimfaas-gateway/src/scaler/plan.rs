@@ -127,9 +127,9 @@ impl Plan {
         self.asleep_until_any.remove(id);
     }
 
-    /// Circles of dependencies that contain one of `ids`, in words.
-    pub(super) fn circles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<String> {
-        self.graph.circles(ids).iter().map(|circle| depends::describe(circle)).collect()
+    /// Cycles of dependencies that contain one of `ids`, in words.
+    pub(super) fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<String> {
+        self.graph.cycles(ids).iter().map(|cycle| depends::describe(cycle)).collect()
     }
 
     /// The function was called, and something that sleeps may be needed now.

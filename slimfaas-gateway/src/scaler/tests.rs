@@ -343,7 +343,7 @@ async fn a_call_to_what_is_up_wakes_what_it_needs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn functions_in_a_circle_start() {
+async fn functions_in_a_cycle_start() {
     let running = start(&[("a", spec("b")), ("b", spec("c")), ("c", spec("a"))]);
     at(&running, 1_000).await;
     running.call("b");

@@ -76,12 +76,12 @@ pub fn decode_entry(bytes: Bytes) -> Result<(u64, Vec<Batch>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::queue::element::ElementId;
+    use crate::state::queue::element::RequestId;
 
     #[test]
     fn entries_round_trip() {
         let from = PeerRun { node: 1, incarnation: 2 };
-        let commands = vec![Command::Due, Command::Replay(ElementId([1; 16]))];
+        let commands = vec![Command::Due, Command::Replay(RequestId([1; 16]))];
         let batch = Batch { from, number: 7, settled: 5, commands };
         let entry = encode_entry(99, &[batch.encode(), batch.encode()]);
         assert_eq!(decode_entry(entry.clone()), Ok((99, vec![batch.clone(), batch])));

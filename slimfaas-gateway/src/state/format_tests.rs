@@ -10,16 +10,16 @@ use crate::state::codec::Codec;
 use crate::state::documents::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
 use crate::state::jobs::command::{self as job, JobCommand, NewRun};
-use crate::state::queue::command::{Command, ElementLimits, Enqueue, Limit, Reply};
-use crate::state::queue::element::{AttemptEnd, ElementId, PeerRun, Policy, RequestLocation};
-use crate::state::queue::request::{BodyFile, ElementBody, StoredHead, StoredRequest};
+use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
+use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestId, RequestLocation};
+use crate::state::queue::request::{BodyFile, QueuedBody, StoredHead, StoredRequest};
 use crate::state::tables::tests::MemoryTables;
 
 const ME: PeerRun = PeerRun { node: 0x0102_0304_0506_0708, incarnation: 300 };
 const OTHER: PeerRun = PeerRun { node: 9, incarnation: u64::MAX };
 
-fn id(number: u8) -> ElementId {
-    ElementId([number; 16])
+fn id(number: u8) -> RequestId {
+    RequestId([number; 16])
 }
 
 fn function() -> FunctionId {
@@ -79,7 +79,7 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
         JobCommand::Fire { schedule: id(42), planned_ms: 6000, run: None },
     ];
     vec![
-        (1000, vec![Command::PeerUp(ME), Command::PeerUp(OTHER), Command::Limits(ElementLimits::default())]),
+        (1000, vec![Command::PeerUp(ME), Command::PeerUp(OTHER), Command::Limits(QueueQuota::default())]),
         (2000, vec![Command::Budget { function: function(), slots: 2 }, enqueue(1, None), enqueue(2, Some(file))]),
         (2500, vec![enqueue(3, None), enqueue(4, None), enqueue(5, None), enqueue(6, None), Command::Due]),
         (3000, vec![complete(1, 1, AttemptEnd::Status(202)), complete(2, 1, AttemptEnd::Failed("refused".to_owned()))]),
@@ -164,8 +164,8 @@ fn replies_have_their_format() {
 fn requests_have_their_format() {
     let mut text = String::new();
     for body in [
-        ElementBody::Inline(Bytes::from_static(b"body")),
-        ElementBody::File(BodyFile { digest: [7; 32], bytes: 1 << 40 }),
+        QueuedBody::Inline(Bytes::from_static(b"body")),
+        QueuedBody::File(BodyFile { digest: [7; 32], bytes: 1 << 40 }),
     ] {
         let headers = [("x-a", &b"\xff"[..]), ("x-a", b"2")];
         let request = StoredRequest {

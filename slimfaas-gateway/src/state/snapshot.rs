@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::state::codec::{DecodeError, Reader, Writer};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::plan;
 use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, decode};
 
@@ -33,8 +33,8 @@ pub fn chunk_at(tables: &impl TableReader, position: &Position) -> Result<(Bytes
         for row in tables.scan(listed, from) {
             let (mut key, mut value) = row?;
             if table == StateTable::Requests {
-                let id = key[..].try_into().map_err(|_length| TableError::damaged(listed, &key, "is not an id"))?;
-                value = plan::request(tables, ElementId(id), &decode(listed, &key, value)?)?;
+                let id = key[..].try_into().map_err(|_length| TableError::corrupt(listed, &key, "is not an id"))?;
+                value = plan::request(tables, RequestId(id), &decode(listed, &key, value)?)?;
             }
             writer.byte(table as u8);
             writer.bytes(&key);
@@ -74,7 +74,7 @@ fn sealed(mut writer: Writer) -> Bytes {
 mod tests {
     use super::*;
     use crate::state::codec::Codec;
-    use crate::state::queue::element::{Element, RequestLocation};
+    use crate::state::queue::element::{QueuedRequest, RequestLocation};
     use crate::state::tables::Tables;
     use crate::state::tables::tests::MemoryTables;
 
@@ -87,7 +87,7 @@ mod tests {
         for number in 0..3000_u64 {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&number.to_be_bytes());
-            let element = Element { request, ..Element::default() }.to_row();
+            let element = QueuedRequest { request, ..QueuedRequest::default() }.to_row();
             for tables in [&mut tables, &mut whole] {
                 tables.put(StateTable::Elements, &id, &element).unwrap();
             }

@@ -90,25 +90,25 @@ impl StateTable {
 pub enum TableError {
     #[error("the database failed: check the disk")]
     Database(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("table {} is damaged at key {}: {problem}", table.as_str(), hex(key))]
-    Damaged { table: StateTable, key: Vec<u8>, problem: &'static str },
+    #[error("table {} is corrupt at key {}: {problem}", table.as_str(), hex(key))]
+    Corrupt { table: StateTable, key: Vec<u8>, problem: &'static str },
     /// The bytes have their checksum, but not a form that this version knows.
     #[error(
         "{place} {problem}: another version wrote it. The files are unchanged; start the newest release that has used them"
     )]
     OtherVersion { place: String, problem: &'static str },
     #[error("log entry {index} {problem}")]
-    DamagedLog { index: u64, problem: &'static str },
+    CorruptLog { index: u64, problem: &'static str },
 }
 
 impl TableError {
-    pub fn damaged(table: StateTable, key: &[u8], problem: &'static str) -> Self {
-        Self::Damaged { table, key: key.to_vec(), problem }
+    pub fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
+        Self::Corrupt { table, key: key.to_vec(), problem }
     }
 
     /// The disk returns other bytes than were written.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::DamagedLog { .. })
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::CorruptLog { .. })
     }
 
     /// A row that has its checksum.

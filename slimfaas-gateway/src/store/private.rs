@@ -1,4 +1,4 @@
-//! Files that only the gateway's user can read, because stored requests contain credentials.
+//! Files that only the gateway's user can read, because queued requests contain credentials.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io;
@@ -8,8 +8,8 @@ use std::path::Path;
 /// Permissions of group and others.
 const OTHERS: u32 = 0o077;
 
-/// Creates the folder, or restricts an existing one.
-pub fn create_folder(path: &Path) -> io::Result<()> {
+/// Creates the directory, or restricts an existing one.
+pub fn create_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     restrict(path)
 }
@@ -27,8 +27,8 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Makes the creation, renaming and removal of the folder's files durable.
-pub fn sync_folder(path: &Path) -> io::Result<()> {
+/// Makes the creation, renaming and removal of the directory's files durable.
+pub fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 

@@ -2,7 +2,7 @@
 //! knows openraft and redb.
 
 mod bootstrap;
-mod damage;
+mod corruption;
 mod database;
 mod elections;
 mod links;
@@ -52,7 +52,7 @@ use crate::clock;
 use crate::model::function::FunctionId;
 use crate::state::codec::Reader;
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::{ElementId, PeerRun};
+use crate::state::queue::element::{PeerRun, RequestId};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::tables::TableError;
 use crate::store::StoredElement;
@@ -119,38 +119,38 @@ impl Store {
         // The list may not have arrived yet.
         let has_peers =
             !options.bootstrap_after.is_zero() || options.peers.borrow().iter().any(|peer| peer.name != options.name);
-        let mark = (!has_backend).then(|| damage::mark_in(&options.folder));
+        let mark = (!has_backend).then(|| corruption::mark_in(&options.dir));
         let (effects, effects_out) = mpsc::unbounded_channel();
         let open_files = |files| {
             let (writer, effects, mark) = (options.writer.clone(), effects.clone(), mark.clone());
             open::open(files, &options.name, options.log_bytes, writer, effects, mark)
         };
-        let open_folder = || {
-            damage::open(&options.folder, has_peers).map_err(|error| match error {
-                damage::OpenError::Damaged { .. } => StoreError::Damaged(error.to_string()),
+        let open_dir = || {
+            corruption::open(&options.dir, has_peers).map_err(|error| match error {
+                corruption::OpenError::Corrupt { .. } => StoreError::Corrupt(error.to_string()),
                 error => unopened(&error),
             })
         };
         let opened = match options.backend {
             Some(backend) => {
                 let (database, log) = backend.open().map_err(|error| unopened(&error))?;
-                open_files(damage::StoreFiles::of(database, log).map_err(|error| unopened(&error))?)
+                open_files(corruption::StoreFiles::of(database, log).map_err(|error| unopened(&error))?)
             }
-            None => match open_files(open_folder()?) {
-                // Damage that redb's own check did not find. Opening again treats it like damage found by a former
+            None => match open_files(open_dir()?) {
+                // Corruption that redb's own check did not find. Opening again treats it like corruption found by a former
                 // process.
-                Err(error) if error.is_damage() => {
-                    damage::note(&options.folder, &error).map_err(|error| unopened(&error))?;
-                    open_files(open_folder()?)
+                Err(error) if error.is_corruption() => {
+                    corruption::note(&options.dir, &error).map_err(|error| unopened(&error))?;
+                    open_files(open_dir()?)
                 }
                 opened => opened,
             },
         };
         drop(effects);
-        let damaged_files = if has_backend {
+        let corrupt_files = if has_backend {
             Vec::new()
         } else {
-            damage::aside_in(&options.folder).map_err(|error| unopened(&error))?
+            corruption::aside_in(&options.dir).map_err(|error| unopened(&error))?
         };
         let opened = opened.map_err(|error| unopened(&error))?;
         let OpenedStore { log, machine, shared, disk, database, file, thread, task, node, cluster } = opened;
@@ -169,7 +169,7 @@ impl Store {
         let server = StoreServer::new(context.clone(), disk);
         let role = watch::Sender::new(Role::default());
         let node = Arc::new(StoreNode { context, server, proposals: propose, database, file, role });
-        let bootstrap = bootstrap::BootstrapOptions { after: options.bootstrap_after, damaged_files };
+        let bootstrap = bootstrap::BootstrapOptions { after: options.bootstrap_after, corrupt_files };
         let log_bytes = options.log_bytes;
         let worker =
             StoreWorker { node: Arc::clone(&node), proposals, submissions, bootstrap, log_bytes, thread, disk: task };
@@ -250,11 +250,11 @@ impl Store {
     }
 
     pub(super) fn image(&self) -> Result<StateImage, StoreError> {
-        StateImage::now(&self.node.database, &self.node.file).map_err(|error| self.damaged(&error))
+        StateImage::now(&self.node.database, &self.node.file).map_err(|error| self.corrupt(&error))
     }
 
     /// A state that cannot be read stops the store.
-    pub(super) fn damaged(&self, error: &TableError) -> StoreError {
+    pub(super) fn corrupt(&self, error: &TableError) -> StoreError {
         self.shared().fail(error);
         StoreError::Stopped
     }
@@ -270,7 +270,7 @@ impl Store {
     }
 
     /// An element whose request has succeeded lately, with its attempts.
-    pub fn ended(&self, id: ElementId) -> Option<StoredElement> {
+    pub fn ended(&self, id: RequestId) -> Option<StoredElement> {
         self.shared().ended.lock().iter().rev().find(|ended| ended.id == id).cloned()
     }
 
@@ -345,7 +345,7 @@ impl Store {
         self.shared().visible.subscribe()
     }
 
-    /// Whether the store's files were damaged, and no peer has their content. Then no leader is elected until an
+    /// Whether the store's files were corrupt, and no peer has their content. Then no leader is elected until an
     /// operator restores or removes them.
     pub fn lost(&self) -> watch::Receiver<bool> {
         self.shared().lost.subscribe()

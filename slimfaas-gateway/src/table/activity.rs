@@ -14,11 +14,11 @@ use crate::model::stats::{Durations, StatusCounts, Work};
 use crate::model::trigger::TriggerResult;
 use crate::table::edges::Callers;
 use crate::table::freezing::Freezing;
-use crate::table::places::{Exchange, Places};
+use crate::table::places::{Exchange, Permits};
 use crate::table::start::{LastStart, StartTrace};
 use crate::table::work::WorkCounter;
 
-/// Stored requests of one function by their state; only `queue::worker` changes them.
+/// Queued requests of one function by their state; only `queue::worker` changes them.
 #[derive(Default)]
 pub struct QueueCounts {
     /// They could be delivered now.
@@ -38,7 +38,7 @@ pub struct Live {
     /// Requests that wait on this node for an endpoint or a slot; only `proxy::{wake, slot}` change it.
     pub waiting: AtomicU32,
     /// Of the function's limit on parallel calls.
-    pub places: Places,
+    pub places: Permits,
     /// Locked while places of the function or of its endpoints move.
     pub exchange: Mutex<Exchange>,
     /// Kept apart from `last_call`: calls of other nodes must not be reported to other nodes.
@@ -49,7 +49,7 @@ pub struct Live {
     news_awaited: AtomicBool,
     /// Notifies the task that reports to other nodes.
     news: Arc<Notify>,
-    /// Stored requests that are still to be delivered, on whichever node; only `queue::worker` changes it.
+    /// Queued requests that are still to be delivered, on whichever node; only `queue::worker` changes it.
     pub queued: AtomicU32,
     pub queue: QueueCounts,
     /// What the triggers of `SlimFaas/Scale` say, while this gateway leads; only `scaler::scraper` changes it.
@@ -184,7 +184,7 @@ impl Live {
         self.remote_waiting.load(Ordering::Relaxed)
     }
 
-    /// Stored requests that are still to be delivered, on whichever node.
+    /// Queued requests that are still to be delivered, on whichever node.
     pub fn queued(&self) -> u32 {
         self.queued.load(Ordering::SeqCst)
     }

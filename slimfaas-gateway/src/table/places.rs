@@ -1,7 +1,7 @@
 //! Limits on parallel calls that hold over all gateways together.
 //!
 //! A *place* is the right to have one call in flight. A limit of five is five places, and each belongs to one gateway, which
-//! uses it without asking anybody. `lending` moves places between gateways; here they are counted.
+//! uses it without asking anybody. `concurrency_limit` moves places between gateways; here they are counted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,14 +46,14 @@ impl Gateways {
 
 /// This gateway's places of one limit. They change only while the function's [`Exchange`] is locked.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct Permits {
     /// How many calls may be in flight.
     usable: AtomicU32,
     /// How many belong to this gateway, lent or not.
     own: AtomicU32,
 }
 
-impl Places {
+impl Permits {
     pub fn usable(&self) -> u32 {
         self.usable.load(Ordering::SeqCst)
     }
@@ -127,7 +127,7 @@ impl Division {
         }
     }
 
-    fn resize(&self, places: &Places, limit: Option<u32>, of: &str) {
+    fn resize(&self, places: &Permits, limit: Option<u32>, of: &str) {
         let own = limit.map_or(0, |limit| self.gateways.part(limit, of));
         let former = places.own.swap(own, Ordering::SeqCst);
         let usable = places.usable();
@@ -135,7 +135,7 @@ impl Division {
     }
 }
 
-/// How `lending` moves the places of a function. `exchange` is the function's own.
+/// How `concurrency_limit` moves the places of a function. `exchange` is the function's own.
 impl Function {
     pub fn is_limited(&self) -> bool {
         self.spec.parallel.per_function.is_some() || self.spec.parallel.per_pod.is_some()
@@ -158,7 +158,7 @@ impl Function {
         let is_awaited = |endpoint: &&Arc<Endpoint>| endpoint.turns.is_slot_awaited();
         let pod = self.live.slot_queue.is_empty().then(|| self.endpoints.iter().find(is_awaited)).flatten();
         let pod = pod.map(|endpoint| &*endpoint.pod);
-        let is_full = |places: &Places, in_flight| in_flight >= places.usable();
+        let is_full = |places: &Permits, in_flight| in_flight >= places.usable();
         let of_function = parallel.per_function.is_some() && is_full(&self.live.places, self.live.local_in_flight());
         let of_pods = parallel.per_pod.is_some()
             && self.endpoints_at(pod).all(|endpoint| is_full(&endpoint.places, endpoint.in_flight()));
@@ -176,7 +176,7 @@ impl Function {
     }
 
     /// Each limit: its places, the calls in flight that need one, and the endpoint, if it is that of a pod.
-    fn limits(&self) -> impl Iterator<Item = (&Places, u32, Option<u64>)> {
+    fn limits(&self) -> impl Iterator<Item = (&Permits, u32, Option<u64>)> {
         let parallel = self.spec.parallel;
         let whole = parallel.per_function.map(|_| (&self.live.places, self.live.local_in_flight(), None));
         let pods = self.endpoints.iter().filter(move |_| parallel.per_pod.is_some());
@@ -214,7 +214,7 @@ impl Function {
     /// Stops using places that belong to this gateway. Calls in flight may still need them; see [`Self::is_over`]. `None`:
     /// it has none. `is_free`: only places without a call.
     pub fn set_aside(&self, exchange: &Exchange, wanted: &Shortage<'_>, is_free: bool) -> Option<Which> {
-        let spare = |(places, in_flight, at): (&Places, u32, Option<u64>)| {
+        let spare = |(places, in_flight, at): (&Permits, u32, Option<u64>)| {
             let used = if is_free { in_flight } else { 0 };
             places.usable().saturating_sub(exchange.borrowed_at(at).max(used))
         };
@@ -245,7 +245,7 @@ impl Function {
         }
     }
 
-    fn places(&self, which: Which) -> impl Iterator<Item = &Places> {
+    fn places(&self, which: Which) -> impl Iterator<Item = &Permits> {
         let endpoint = self.endpoints.iter().find(|endpoint| Some(endpoint.id) == which.endpoint);
         which.of_function.then_some(&self.live.places).into_iter().chain(endpoint.map(|endpoint| &endpoint.places))
     }
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_changed_limit_leaves_what_is_lent() {
-        let places = Places::default();
+        let places = Permits::default();
         let mut division = Division::sole();
         division.resize(&places, Some(4), "");
         places.set_usable(3);

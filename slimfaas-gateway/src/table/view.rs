@@ -14,7 +14,7 @@ use crate::model::function::{FunctionId, WorkloadKind};
 use crate::model::problem::Problem;
 use crate::model::spec::{FunctionSpec, UpstreamProtocol};
 use crate::table::activity::Live;
-use crate::table::places::Places;
+use crate::table::places::Permits;
 use crate::table::turns::Turns;
 
 /// A change copies one shard and the list of shards, so its cost hardly depends on the number of functions.
@@ -196,7 +196,7 @@ pub struct Endpoint {
     /// Requests that hold a slot; only `proxy::slot` changes it.
     pub in_flight: AtomicU32,
     /// Of the limit on parallel calls to a pod.
-    pub places: Places,
+    pub places: Permits,
     /// For deliveries of events.
     pub turns: Turns,
     /// No longer in the view. Set before a cluster reads `in_flight` to stop the pod, and read after a request has
@@ -219,7 +219,7 @@ impl Endpoint {
             protocol,
             authority,
             in_flight: AtomicU32::new(0),
-            places: Places::default(),
+            places: Permits::default(),
             turns: Turns::default(),
             retired: AtomicBool::new(false),
             avoided_until: AtomicU64::new(0),

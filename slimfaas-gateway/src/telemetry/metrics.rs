@@ -41,7 +41,7 @@ use crate::table::view::{Function, View};
 use crate::telemetry::metrics::asynchronous::AsyncCollector;
 pub use crate::telemetry::metrics::jobs::ShownJobs;
 use crate::telemetry::metrics::triggers::TriggerCollector;
-use crate::telemetry::traffic::{METHODS, Proof, REASONS, TrafficStats, VERDICTS};
+use crate::telemetry::traffic::{IdentitySource, METHODS, REASONS, TrafficStats, VERDICTS};
 
 /// The registry, and the instruments that are written to directly.
 pub struct Metrics {
@@ -86,12 +86,12 @@ impl Metrics {
     }
 
     /// Reports that the store was not opened; instead of [`Metrics::add_store`].
-    pub fn add_damaged_store(&self) -> Result<(), MetricsError> {
-        let text = "1 while asynchronous calls are unavailable because the store's files are damaged or missing.";
+    pub fn add_corrupt_store(&self) -> Result<(), MetricsError> {
+        let text = "1 while asynchronous calls are unavailable because the store's files are corrupt or missing.";
         let failed = |error: prometheus::Error| MetricsError(error.to_string());
-        let damaged = prometheus::IntGauge::new("slimfaas_store_damaged", text).map_err(failed)?;
-        damaged.set(1);
-        self.add(damaged)
+        let corrupt = prometheus::IntGauge::new("slimfaas_store_damaged", text).map_err(failed)?;
+        corrupt.set(1);
+        self.add(corrupt)
     }
 
     /// Adds the metrics of the peer port; to be called once.
@@ -153,7 +153,7 @@ impl Collector for TrafficCollector {
         let rejections = reasons.map(|(reason, count)| counter(&[("reason", reason)], count.load(Ordering::Relaxed)));
         let phases = ColdStart::PARTS.into_iter().chain(["gateway"]).zip(&stats.cold_starts);
         let phases = phases.map(|(phase, durations)| histogram(&[("phase", phase)], durations));
-        let proofs = Proof::NAMES.iter().zip(&stats.proofs);
+        let proofs = IdentitySource::NAMES.iter().zip(&stats.proofs);
         let proofs = proofs.map(|(proof, count)| counter(&[("proof", proof)], count.load(Ordering::Relaxed)));
         let verdicts = VERDICTS.iter().zip(&stats.verdicts);
         let verdicts = verdicts.map(|(verdict, count)| counter(&[("verdict", verdict)], count.load(Ordering::Relaxed)));
@@ -313,22 +313,22 @@ impl Collector for StoreCollector {
         let mut families = vec![
             gauges(
                 "slimfaas_function_queue_ready_items",
-                "Stored requests that wait for a slot of their function.",
+                "Queued requests that wait for a slot of their function.",
                 each(|queue| queue.ready, number),
             ),
             gauges(
                 "slimfaas_function_queue_in_flight_items",
-                "Stored requests that are being delivered, or wait for their callback.",
+                "Queued requests that are being delivered, or wait for their callback.",
                 each(|queue| queue.running + queue.accepted, number),
             ),
             gauges(
                 "slimfaas_function_queue_retry_pending_items",
-                "Stored requests between two attempts.",
+                "Queued requests between two attempts.",
                 each(|queue| queue.waiting, number),
             ),
             gauges(
                 "slimfaas_function_dead_letters",
-                "Stored requests whose last attempt failed.",
+                "Queued requests whose last attempt failed.",
                 each(|queue| queue.dead, number),
             ),
             counters("slimfaas_async_enqueued_total", "Requests stored.", each(|queue| queue.enqueued, counter)),

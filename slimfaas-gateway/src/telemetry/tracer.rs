@@ -133,7 +133,7 @@ pub struct RequestSummary<'a> {
     pub function: Option<&'a Arc<Function>>,
 }
 
-/// The trace of one attempt to deliver a stored request or an event.
+/// The trace of one attempt to deliver a queued request or an event.
 pub struct DeliveryTrace {
     pub(super) context: TraceContext,
     /// Of the request that stored or published it.

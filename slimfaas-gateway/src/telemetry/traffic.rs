@@ -49,14 +49,14 @@ pub const REASONS: [&str; 30] = [
 
 /// What identifies a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Proof {
+pub enum IdentitySource {
     /// The identity tag that the kernel has verified.
     Kernel,
     /// The address of a pod, or a process's sockets, where there is no tag.
     Address,
 }
 
-impl Proof {
+impl IdentitySource {
     pub(super) const NAMES: [&str; 2] = ["kernel", "address"];
 }
 
@@ -74,7 +74,7 @@ pub struct TrafficStats {
     pub(super) cold_starts: [Durations; ColdStart::PARTS.len() + 1],
     pub(super) rejections: [AtomicU64; REASONS.len()],
     /// Identified callers, by proof.
-    pub(super) proofs: [AtomicU64; Proof::NAMES.len()],
+    pub(super) proofs: [AtomicU64; IdentitySource::NAMES.len()],
     /// Accepted connections, by verdict.
     pub(super) verdicts: [AtomicU64; VERDICTS.len()],
     pub(super) clients_gone: AtomicU64,
@@ -106,7 +106,7 @@ impl TrafficStats {
     }
 
     /// A caller was identified.
-    pub fn proven(&self, proof: Proof) {
+    pub fn proven(&self, proof: IdentitySource) {
         self.proofs[proof as usize].fetch_add(1, Ordering::Relaxed);
     }
 

@@ -83,9 +83,9 @@ fn from_file(name: &str, file: &std::path::Path) -> Running {
 
 #[tokio::test]
 async fn rotates_keys_without_downtime() {
-    let folder = std::env::temp_dir().join(format!("slimfaas-peer-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let files = ["one", "two"].map(|name| folder.join(name));
+    let dir = std::env::temp_dir().join(format!("slimfaas-peer-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let files = ["one", "two"].map(|name| dir.join(name));
     let (old, new) = (KEY.to_owned(), format!("{KEY}, anew"));
     std::fs::write(&files[0], &old).unwrap();
     let [one, two] = [from_file("one", &files[0]), from_file("two", &files[1])];
@@ -99,7 +99,7 @@ async fn rotates_keys_without_downtime() {
     let both = format!("{new}\n{old}");
     for (file, text) in [(0, &both), (1, &both), (1, &new), (0, &new)] {
         // Replaced atomically, as by the kubelet.
-        let next = folder.join("next");
+        let next = dir.join("next");
         std::fs::write(&next, text).unwrap();
         std::fs::rename(&next, &files[file]).unwrap();
         let end = clock::now() + Duration::from_millis(300);
@@ -116,5 +116,5 @@ async fn rotates_keys_without_downtime() {
     std::fs::write(&files[0], "short").unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(call(&two, &one).await, hello);
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
 }

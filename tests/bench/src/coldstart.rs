@@ -92,7 +92,7 @@ fn start_directly(words: &[String]) -> Result<f64> {
     Ok(took.as_secs_f64() * 1e3)
 }
 
-fn start_gateway(folder: &Path, port: u16, words: &[String], binary: &Path) -> Result<Program> {
+fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Result<Program> {
     let manifest = json!({
         "schemaVersion": 1,
         "name": "coldstart",
@@ -108,11 +108,11 @@ fn start_gateway(folder: &Path, port: u16, words: &[String], binary: &Path) -> R
             },
         } },
     });
-    let file = folder.join("slimfaas.local.yaml");
+    let file = dir.join("slimfaas.local.yaml");
     std::fs::write(&file, manifest.to_string())?;
     let mut command = Program::command(binary);
-    command.args(["local", "up", "-f"]).arg(&file).current_dir(folder);
-    let mut gateway = Program::start("gateway", folder, &mut command)?;
+    command.args(["local", "up", "-f"]).arg(&file).current_dir(dir);
+    let mut gateway = Program::start("gateway", dir, &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", "/health", "")?.status == 200))?;
     Ok(gateway)
 }

@@ -107,9 +107,9 @@ fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
 }
 
 /// Memory of each node, and the size of all files.
-fn stage(name: &str, gateways: &BenchGateways, folder: &Path) -> Result<Vec<String>> {
+fn stage(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
     let memory = gateways.programs.iter().map(memory).collect::<Result<Vec<_>>>()?;
-    let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(folder))?;
+    let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(dir))?;
     let size = sizes.split_whitespace().next().unwrap_or_default();
     Ok(vec![name.to_owned(), each(&memory), size.to_owned()])
 }
@@ -118,7 +118,7 @@ fn each(mebibytes: &[f64]) -> String {
     mebibytes.iter().map(|value| format!("{value:.0}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Waits until all stored calls are delivered. Returns each node's highest memory too.
+/// Waits until all queued requests are delivered. Returns each node's highest memory too.
 fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
     let start = Instant::now();
     let count = |name| metric(gateways.ports[0], name, &format!("function=\"{NAME}\""));

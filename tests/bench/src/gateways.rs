@@ -30,8 +30,8 @@ pub(crate) struct BenchGateways {
 
 impl BenchGateways {
     /// Starts `count` nodes with one function, and waits until they form a store.
-    pub(crate) fn start(binary: &Path, folder: &Path, count: usize, function: &Value) -> Result<Self> {
-        let secret = folder.join("secret");
+    pub(crate) fn start(binary: &Path, dir: &Path, count: usize, function: &Value) -> Result<Self> {
+        let secret = dir.join("secret");
         std::fs::write(&secret, SECRET)?;
         let ports = || (0..count).map(|_| free_port()).collect::<Result<Vec<_>>>();
         let (ports, peers) = (ports()?, ports()?);
@@ -44,7 +44,7 @@ impl BenchGateways {
             let mut command = Program::command(binary);
             command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", &functions);
             command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__Listen__Address", "127.0.0.1");
-            command.env("SlimFaas__Store__Directory", folder.join(&name)).env("SlimFaas__Hostname", &name);
+            command.env("SlimFaas__Store__Directory", dir.join(&name)).env("SlimFaas__Hostname", &name);
             command.env("SlimFaas__AdminTokenFile", &secret);
             // More than any benchmark stores.
             for (limit, value) in [("Elements", "100000000"), ("Bytes", "64GiB")] {
@@ -55,7 +55,7 @@ impl BenchGateways {
                 command.env("SlimFaas__Peer__Port", peer.to_string()).env("SlimFaas__Peer__KeyFile", &secret);
                 command.env("SlimFaas__Peer__Nodes", &nodes);
             }
-            programs.push(Program::start(&name, folder, &mut command)?);
+            programs.push(Program::start(&name, dir, &mut command)?);
         }
         for (program, port) in programs.iter_mut().zip(&ports) {
             program.wait_until(|| {

@@ -41,7 +41,7 @@ enum Benchmark {
     Idle(idle::IdleOptions),
     /// Instructions of one synchronous call; needs Valgrind
     Instructions(instructions::InstructionOptions),
-    /// Connections and throughput with and without the kernel programs; needs root
+    /// Connections and throughput with and without the eBPF programs; needs root
     Identity,
     /// Time from a call to a function without replicas to its first byte
     Coldstart(coldstart::ColdstartOptions),
@@ -76,7 +76,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
 
 /// The benchmark is part of the black-box package, which creates nodes and pods from control groups.
 fn identity() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "the kernel programs need root");
+    ensure!(rustix::process::geteuid().is_root(), "the eBPF programs need root");
     let object = ebpf::build(ebpf::EbpfVariant::Silent)?;
     let mut bench = cargo(&["bench", "--package", "slimfaas-tests", "--bench", "identity"]);
     run_command(bench.env(ebpf::OBJECT_VARIABLE, object).env("SLIMFAAS_REQUIRE", "all"))

@@ -188,14 +188,14 @@ pub(crate) fn quantile(values: impl IntoIterator<Item = f64>, quantile: f64) -> 
     values.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
 }
 
-/// Milliseconds that the disk of `folder` takes for each write of 4 KiB with `fdatasync`: the limit of everything
+/// Milliseconds that the disk of `dir` takes for each write of 4 KiB with `fdatasync`: the limit of everything
 /// durable.
-pub(crate) fn disk_syncs(folder: &Path) -> Result<Vec<f64>> {
+pub(crate) fn disk_syncs(dir: &Path) -> Result<Vec<f64>> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     const FILE_BYTES: u64 = 1 << 20;
-    let kind = rustix::fs::statfs(folder)?.f_type;
-    ensure!(u64::try_from(kind) != Ok(TMPFS_MAGIC), "{} is in memory: set TMPDIR to a disk", folder.display());
-    let file = File::create(folder.join("disk"))?;
+    let kind = rustix::fs::statfs(dir)?.f_type;
+    ensure!(u64::try_from(kind) != Ok(TMPFS_MAGIC), "{} is in memory: set TMPDIR to a disk", dir.display());
+    let file = File::create(dir.join("disk"))?;
     // Allocated before, so that only data is synced.
     file.write_all_at(&vec![0; usize::try_from(FILE_BYTES)?], 0)?;
     file.sync_all()?;

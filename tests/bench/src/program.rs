@@ -33,9 +33,9 @@ impl Program {
         command
     }
 
-    /// Starts a program with its output in a log in `folder`.
-    pub(crate) fn start(name: &str, folder: &Path, command: &mut Command) -> Result<Self> {
-        let log = folder.join(format!("{name}.log"));
+    /// Starts a program with its output in a log in `dir`.
+    pub(crate) fn start(name: &str, dir: &Path, command: &mut Command) -> Result<Self> {
+        let log = dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
@@ -85,10 +85,10 @@ impl Drop for Program {
 }
 
 /// Starts the function of `function.rs` as a process of its own; returns its port.
-pub(crate) fn start_function(folder: &Path) -> Result<(Program, u16)> {
+pub(crate) fn start_function(dir: &Path) -> Result<(Program, u16)> {
     let port = free_port()?;
     let mut command = Program::command(std::env::current_exe()?);
-    let mut function = Program::start("function", folder, command.args(["function", &port.to_string()]))?;
+    let mut function = Program::start("function", dir, command.args(["function", &port.to_string()]))?;
     function.wait_until(|| Ok(TcpStream::connect(loopback(port)).is_ok()))?;
     Ok((function, port))
 }

@@ -82,7 +82,7 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
         // Removed after each number of nodes: a full disk is slower.
         let scratch = tempfile::tempdir()?;
         let disk = disk_syncs(scratch.path())?;
-        // Accepts connections and never answers, so stored calls stay stored.
+        // Accepts connections and never answers, so queued requests stay stored.
         let silent = TcpListener::bind(loopback(0))?;
         let mut targets = Vec::new();
         for store in &options.only {
@@ -94,16 +94,16 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
                 &nats
             };
             let Some(program) = program else { continue };
-            let folder = tempfile::tempdir_in(&scratch)?.keep();
+            let dir = tempfile::tempdir_in(&scratch)?.keep();
             targets.push(match store {
                 QueueTarget::Gateway => {
                     let function = function_at("silent", silent.local_addr()?.port(), 1);
-                    let BenchGateways { programs, ports } = BenchGateways::start(program, &folder, *nodes, &function)?;
+                    let BenchGateways { programs, ports } = BenchGateways::start(program, &dir, *nodes, &function)?;
                     BenchTarget { name: "gateway", programs, addresses: ports.into_iter().map(loopback).collect() }
                 }
-                QueueTarget::Nats => start_nats("nats", program, &folder, *nodes)?,
-                QueueTarget::NatsShared => start_nats("nats, shared", program, &folder, *nodes)?,
-                QueueTarget::Redis => start_redis(program, &folder, *nodes)?,
+                QueueTarget::Nats => start_nats("nats", program, &dir, *nodes)?,
+                QueueTarget::NatsShared => start_nats("nats, shared", program, &dir, *nodes)?,
+                QueueTarget::Redis => start_redis(program, &dir, *nodes)?,
             });
         }
         for callers in &options.callers {
@@ -161,7 +161,7 @@ fn load(target: &BenchTarget, callers: usize, nodes: usize, period: Duration) ->
 }
 
 /// NATS nodes with a stream that has a replica on each and syncs every message.
-fn start_nats(name: &'static str, program: &Path, folder: &Path, nodes: usize) -> Result<BenchTarget> {
+fn start_nats(name: &'static str, program: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
     let ports = (0..2 * nodes).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
     let (ports, routes) = ports.split_at(nodes);
     let mut programs = Vec::new();
@@ -169,16 +169,16 @@ fn start_nats(name: &'static str, program: &Path, folder: &Path, nodes: usize) -
         let mut settings = json!({
             "server_name": format!("nats-{node}"),
             "listen": format!("127.0.0.1:{port}"),
-            "jetstream": { "store_dir": folder.join(node.to_string()), "sync_interval": "always" },
+            "jetstream": { "store_dir": dir.join(node.to_string()), "sync_interval": "always" },
         });
         if nodes > 1 {
             let routes: Vec<String> = routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
             settings["cluster"] = json!({ "name": "bench", "listen": format!("127.0.0.1:{route}"), "routes": routes });
         }
-        let file = folder.join(format!("{node}.conf"));
+        let file = dir.join(format!("{node}.conf"));
         std::fs::write(&file, settings.to_string())?;
         let mut command = Program::command(program);
-        programs.push(Program::start(&format!("nats-{node}"), folder, command.arg("--config").arg(&file))?);
+        programs.push(Program::start(&format!("nats-{node}"), dir, command.arg("--config").arg(&file))?);
     }
     let stream =
         json!({ "name": "QUEUE", "subjects": [QUEUE], "storage": "file", "num_replicas": nodes, "discard": "new" });
@@ -203,11 +203,11 @@ fn start_nats(name: &'static str, program: &Path, folder: &Path, nodes: usize) -
 }
 
 /// A Redis server and its replicas, which all sync every entry.
-fn start_redis(program: &Path, folder: &Path, nodes: usize) -> Result<BenchTarget> {
+fn start_redis(program: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
     let ports = (0..nodes).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
     let mut programs = Vec::new();
     for (node, port) in ports.iter().enumerate() {
-        let data = folder.join(node.to_string());
+        let data = dir.join(node.to_string());
         std::fs::create_dir(&data)?;
         let mut command = Program::command(program);
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(&data);
@@ -217,7 +217,7 @@ fn start_redis(program: &Path, folder: &Path, nodes: usize) -> Result<BenchTarge
         if node > 0 {
             command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
         }
-        programs.push(Program::start(&format!("redis-{node}"), folder, &mut command)?);
+        programs.push(Program::start(&format!("redis-{node}"), dir, &mut command)?);
     }
     let replicas = format!(":{}", nodes - 1);
     programs[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == replicas))?;
@@ -237,8 +237,8 @@ fn redis(port: u16, words: &[&[u8]]) -> Result<String> {
 }
 
 /// Milliseconds from the first byte of each call to its response, and to the call of the function.
-fn time_calls(gateway: &Path, folder: &Path, nodes: usize, calls: usize) -> Result<(Vec<f64>, Vec<f64>)> {
-    let folder = tempfile::tempdir_in(folder)?.keep();
+fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<(Vec<f64>, Vec<f64>)> {
+    let dir = tempfile::tempdir_in(dir)?.keep();
     let port = free_port()?;
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
@@ -246,7 +246,7 @@ fn time_calls(gateway: &Path, folder: &Path, nodes: usize, calls: usize) -> Resu
             let _finished = sender.send(time);
         })
     });
-    let gateways = BenchGateways::start(gateway, &folder, nodes, &function_at("called", port, 10))?;
+    let gateways = BenchGateways::start(gateway, &dir, nodes, &function_at("called", port, 10))?;
     let mut callers = Vec::new();
     for port in &gateways.ports {
         let stream = TcpStream::connect(loopback(*port))?;

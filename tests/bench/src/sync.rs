@@ -131,19 +131,19 @@ fn path(target: &str, bytes: usize) -> String {
 /// Starts a proxy and waits for its first response. `command` gets the port to listen on.
 fn start_proxy(
     name: &'static str,
-    folder: &Path,
+    dir: &Path,
     command: impl FnOnce(u16) -> Result<Command>,
 ) -> Result<(&'static str, Program, u16)> {
     let port = free_port()?;
-    let mut program = Program::start(name, folder, &mut command(port)?)?;
+    let mut program = Program::start(name, dir, &mut command(port)?)?;
     program.wait_until(|| Ok(request(port, "GET", &path(name, 64), "")?.status == 200))?;
     Ok((name, program, port))
 }
 
-fn nginx(folder: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
+fn nginx(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
     ensure!(packages::find("nginx").is_some(), "nginx is not installed; install it or use --only");
-    let at = folder.display();
-    // As root, nginx would run its workers as a user that cannot read the folder.
+    let at = dir.display();
+    // As root, nginx would run its workers as a user that cannot read the directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
     let config = format!(
         "{user}
@@ -182,14 +182,14 @@ http {{
 }}
 "
     );
-    let file = folder.join("nginx.conf");
+    let file = dir.join("nginx.conf");
     std::fs::write(&file, config)?;
     let mut command = Program::command("nginx");
-    command.arg("-p").arg(folder).arg("-e").arg("stderr").arg("-c").arg(file);
+    command.arg("-p").arg(dir).arg("-e").arg("stderr").arg("-c").arg(file);
     Ok(command)
 }
 
-fn haproxy(folder: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
+fn haproxy(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
     ensure!(packages::find("haproxy").is_some(), "haproxy is not installed; install it or use --only");
     let config = format!(
         "global
@@ -209,7 +209,7 @@ backend function
     server function 127.0.0.1:{function} pool-max-conn 256
 "
     );
-    let file = folder.join("haproxy.cfg");
+    let file = dir.join("haproxy.cfg");
     std::fs::write(&file, config)?;
     let mut command = Program::command("haproxy");
     command.arg("-db").arg("-f").arg(file);
@@ -235,13 +235,13 @@ pub(crate) fn gateway_settings(command: &mut Command, port: u16, function: u16, 
 
 fn start_gateway(
     name: &'static str,
-    folder: &Path,
+    dir: &Path,
     function: u16,
     cores: usize,
     settings: &[(&str, String)],
 ) -> Result<(&'static str, Program, u16)> {
     let binary = gateway_binary(Build::Dist)?;
-    start_proxy(name, folder, |port| {
+    start_proxy(name, dir, |port| {
         let mut command = Program::command(binary);
         gateway_settings(&mut command, port, function, cores);
         command.envs(settings.iter().map(|(name, value)| (name, value)));

@@ -36,8 +36,8 @@ pub(crate) fn report() -> Result<()> {
     println!("|---|---|---|");
     for pods in PODS {
         let api = cluster_of(pods)?;
-        let folder = Scratch::new("by-address")?;
-        let kubeconfig = folder.path().join("kubeconfig");
+        let dir = Scratch::new("by-address")?;
+        let kubeconfig = dir.path().join("kubeconfig");
         std::fs::write(&kubeconfig, api.kubeconfig())?;
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(ARGUMENT).arg(pods.to_string()).env("KUBECONFIG", kubeconfig).stderr(Stdio::inherit());

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 
-use super::layout::{API_ADDRESS, API_SERVICE, ClusterFolder, ClusterNode, NAME};
+use super::layout::{API_ADDRESS, API_SERVICE, ClusterDir, ClusterNode, NAME};
 
 /// Users of the API server.
 pub(crate) const ADMINISTRATOR: &str = "admin";
@@ -33,8 +33,8 @@ const API_NAMES: &[&str] = &[
     API_SERVICE,
 ];
 
-pub(crate) fn create(folder: &ClusterFolder, nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result<()> {
-    create_certificate(folder, nodes.clone()).context("cannot create certificates")?;
+pub(crate) fn create(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result<()> {
+    create_certificate(dir, nodes.clone()).context("cannot create certificates")?;
     let mut tokens = String::new();
     let components = [ADMINISTRATOR, CONTROLLER_MANAGER, SCHEDULER, PROXY, DNS, AUTOSCALERS].map(str::to_owned);
     for user in components.into_iter().chain(nodes.map(kubelet)) {
@@ -47,19 +47,19 @@ pub(crate) fn create(folder: &ClusterFolder, nodes: impl Iterator<Item = Cluster
             _ => "",
         };
         tokens.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
-        write_private(&folder.kubeconfig(&user), &kubeconfig(&user, token, &folder.access("ca.crt")))?;
+        write_private(&dir.kubeconfig(&user), &kubeconfig(&user, token, &dir.access("ca.crt")))?;
     }
-    write_private(&folder.access("tokens.csv"), &tokens)
+    write_private(&dir.access("tokens.csv"), &tokens)
 }
 
 /// Writes `ca.crt`, and `cluster.crt` with its key: the API server and the kubelets serve with it, the API server is a
 /// client of the kubelets with it, and the key signs the tokens of service accounts.
-fn create_certificate(folder: &ClusterFolder, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
+fn create_certificate(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, NAME);
     let authority_key = KeyPair::generate()?;
-    fs::write(folder.access("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
+    fs::write(dir.access("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
 
     let nodes = nodes.flat_map(|node| [node.name(), node.address().to_string()]);
     let mut parameters =
@@ -70,9 +70,9 @@ fn create_certificate(folder: &ClusterFolder, nodes: impl Iterator<Item = Cluste
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate()?;
     let certificate = parameters.signed_by(&key, &Issuer::new(authority, authority_key))?;
-    write_private(&folder.access("cluster.crt"), &certificate.pem())?;
-    write_private(&folder.access("cluster.pub"), &key.public_key_pem())?;
-    write_private(&folder.access("cluster.key"), &key.serialize_pem())
+    write_private(&dir.access("cluster.crt"), &certificate.pem())?;
+    write_private(&dir.access("cluster.pub"), &key.public_key_pem())?;
+    write_private(&dir.access("cluster.key"), &key.serialize_pem())
 }
 
 fn kubeconfig(user: &str, token: &str, authority: &Path) -> String {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::access;
 use super::control_plane::words;
-use super::layout::{ClusterFolder, ClusterNode};
+use super::layout::{ClusterDir, ClusterNode};
 use super::lifecycle::{kubectl, wait_for};
 use super::processes::{self, ClusterProcess};
 use super::programs::ModuleProgram;
@@ -31,7 +31,7 @@ const KEDA_PORT: u16 = 10444;
 const RESOLVE_AS_POD: &str = r#"mount -n --bind "$0" /etc/resolv.conf; exec "$@""#;
 
 /// Starts metrics-server, which HorizontalPodAutoscalers by processor use need.
-pub(crate) fn start_metrics_server(folder: &ClusterFolder) -> Result<()> {
+pub(crate) fn start_metrics_server(dir: &ClusterDir) -> Result<()> {
     let (program, _) = METRICS_SERVER.install()?;
     // The interval of its own manifest.
     let command = words(&format!(
@@ -41,26 +41,26 @@ pub(crate) fn start_metrics_server(folder: &ClusterFolder) -> Result<()> {
         --kubelet-preferred-address-types=InternalIP
         {serving}",
         program = program.display(),
-        kubeconfig = folder.kubeconfig(access::AUTOSCALERS).display(),
-        serving = serving(folder, METRICS_SERVER_PORT),
+        kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
+        serving = serving(dir, METRICS_SERVER_PORT),
     ));
-    let process = start(folder, METRICS_SERVER.name, &command)?;
-    serve_api(folder, (METRICS_SERVER.name, &process), "metrics.k8s.io", METRICS_SERVER_PORT)
+    let process = start(dir, METRICS_SERVER.name, &command)?;
+    serve_api(dir, (METRICS_SERVER.name, &process), "metrics.k8s.io", METRICS_SERVER_PORT)
 }
 
-pub(crate) fn start_keda(folder: &ClusterFolder) -> Result<()> {
+pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
     let (operator, module) = KEDA.install()?;
     let (adapter, _) = KEDA_ADAPTER.install()?;
     let definitions = module.join("config/crd");
-    kubectl(folder, &["apply", "--server-side", "--kustomize", &definitions.display().to_string()])?;
+    kubectl(dir, &["apply", "--server-side", "--kustomize", &definitions.display().to_string()])?;
 
     // Both authenticate each other with these files.
-    let certificates = folder.access("keda");
+    let certificates = dir.access("keda");
     fs::create_dir_all(&certificates)?;
     for (file, name) in [("ca.crt", "ca.crt"), ("cluster.crt", "tls.crt"), ("cluster.key", "tls.key")] {
-        fs::copy(folder.access(file), certificates.join(name)).with_context(|| format!("cannot copy {file}"))?;
+        fs::copy(dir.access(file), certificates.join(name)).with_context(|| format!("cannot copy {file}"))?;
     }
-    let resolver = folder.access("keda-resolv.conf");
+    let resolver = dir.access("keda-resolv.conf");
     let dns = ClusterNode::FIRST.address();
     fs::write(&resolver, format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n"))?;
     let in_cluster = |program: &Path, options: &str| {
@@ -80,7 +80,7 @@ pub(crate) fn start_keda(folder: &ClusterFolder) -> Result<()> {
             --cert-dir={certificates}
             {options}",
             resolver = resolver.display(),
-            kubeconfig = folder.kubeconfig(access::AUTOSCALERS).display(),
+            kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
             program = program.display(),
             certificates = certificates.display(),
         ))
@@ -91,21 +91,21 @@ pub(crate) fn start_keda(folder: &ClusterFolder) -> Result<()> {
         --health-probe-bind-address=0
         --enable-prometheus-metrics=false",
     );
-    start(folder, KEDA.name, &operator)?;
+    start(dir, KEDA.name, &operator)?;
     let options = format!(
         "--metrics-service-address=localhost:19666
         --port=0
         --lister-kubeconfig={kubeconfig}
         {serving}",
-        kubeconfig = folder.kubeconfig(access::AUTOSCALERS).display(),
-        serving = serving(folder, KEDA_PORT),
+        kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
+        serving = serving(dir, KEDA_PORT),
     );
-    let process = start(folder, KEDA_ADAPTER.name, &in_cluster(&adapter, &options))?;
-    serve_api(folder, (KEDA_ADAPTER.name, &process), "external.metrics.k8s.io", KEDA_PORT)
+    let process = start(dir, KEDA_ADAPTER.name, &in_cluster(&adapter, &options))?;
+    serve_api(dir, (KEDA_ADAPTER.name, &process), "external.metrics.k8s.io", KEDA_PORT)
 }
 
 /// Options of servers behind the API server.
-fn serving(folder: &ClusterFolder, port: u16) -> String {
+fn serving(dir: &ClusterDir, port: u16) -> String {
     format!(
         "--bind-address={address}
         --secure-port={port}
@@ -114,20 +114,20 @@ fn serving(folder: &ClusterFolder, port: u16) -> String {
         --authentication-kubeconfig={kubeconfig}
         --authorization-kubeconfig={kubeconfig}",
         address = ClusterNode::FIRST.address(),
-        access = folder.path().join("access").display(),
-        kubeconfig = folder.kubeconfig(access::AUTOSCALERS).display(),
+        access = dir.path().join("access").display(),
+        kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
     )
 }
 
-fn start(folder: &ClusterFolder, name: &str, command: &[String]) -> Result<ClusterProcess> {
-    match processes::find(folder, name) {
+fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProcess> {
+    match processes::find(dir, name) {
         Ok(process) if process.is_alive() => Ok(process),
-        _ => processes::start(folder, name, command),
+        _ => processes::start(dir, name, command),
     }
 }
 
 /// Has the API server forward the requests for a group to `process`, and waits until that works.
-fn serve_api(folder: &ClusterFolder, process: (&str, &ClusterProcess), group: &str, port: u16) -> Result<()> {
+fn serve_api(dir: &ClusterDir, process: (&str, &ClusterProcess), group: &str, port: u16) -> Result<()> {
     let objects = format!(
         "apiVersion: v1
 kind: Service
@@ -147,9 +147,9 @@ spec:
 ",
         address = ClusterNode::FIRST.address()
     );
-    let file = folder.access(&format!("{group}.yaml"));
+    let file = dir.access(&format!("{group}.yaml"));
     fs::write(&file, objects)?;
-    kubectl(folder, &["apply", "--server-side", &format!("--filename={}", file.display())])?;
+    kubectl(dir, &["apply", "--server-side", &format!("--filename={}", file.display())])?;
     let path = format!("--raw=/apis/{group}/v1beta1");
-    wait_for(folder, process.0, process.1, || kubectl(folder, &["get", &path]).is_ok())
+    wait_for(dir, process.0, process.1, || kubectl(dir, &["get", &path]).is_ok())
 }

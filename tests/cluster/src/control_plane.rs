@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 use super::access;
-use super::layout::{ClusterFolder, ClusterNode, NAME, SERVICE_NETWORK};
+use super::layout::{ClusterDir, ClusterNode, NAME, SERVICE_NETWORK};
 use super::node;
 use super::programs::Programs;
 
@@ -33,11 +33,11 @@ pub(crate) fn words(lines: &str) -> Vec<String> {
     lines.lines().map(|line| line.trim().to_owned()).collect()
 }
 
-pub(crate) fn audit_log(folder: &ClusterFolder) -> PathBuf {
-    folder.logs().join("audit.log")
+pub(crate) fn audit_log(dir: &ClusterDir) -> PathBuf {
+    dir.logs().join("audit.log")
 }
 
-pub(crate) fn etcd(folder: &ClusterFolder, programs: &Programs) -> Vec<String> {
+pub(crate) fn etcd(dir: &ClusterDir, programs: &Programs) -> Vec<String> {
     // It has no authentication, so it listens on loopback, where no pod reaches it. Its data does not outlive the
     // cluster.
     words(&format!(
@@ -50,12 +50,12 @@ pub(crate) fn etcd(folder: &ClusterFolder, programs: &Programs) -> Vec<String> {
         --initial-cluster=default=http://127.0.0.1:12380
         --unsafe-no-fsync",
         etcd = programs.etcd.display(),
-        data = folder.path().join("etcd").display(),
+        data = dir.path().join("etcd").display(),
     ))
 }
 
-pub(crate) fn api_server(folder: &ClusterFolder, programs: &Programs) -> Result<Vec<String>> {
-    fs::write(folder.access("audit-policy.yaml"), AUDIT_POLICY)?;
+pub(crate) fn api_server(dir: &ClusterDir, programs: &Programs) -> Result<Vec<String>> {
+    fs::write(dir.access("audit-policy.yaml"), AUDIT_POLICY)?;
     // Privileged pods: the node agent needs capabilities.
     Ok(words(&format!(
         "{server}
@@ -90,13 +90,13 @@ pub(crate) fn api_server(folder: &ClusterFolder, programs: &Programs) -> Result<
         --audit-log-path={audit_log}",
         server = programs.kubernetes(API_SERVER),
         address = ClusterNode::FIRST.address(),
-        access = folder.path().join("access").display(),
-        audit_log = audit_log(folder).display(),
+        access = dir.path().join("access").display(),
+        audit_log = audit_log(dir).display(),
     )))
 }
 
 /// Controllers and scheduler, which need a running API server.
-pub(crate) fn controllers(folder: &ClusterFolder, programs: &Programs) -> [(&'static str, Vec<String>); 2] {
+pub(crate) fn controllers(dir: &ClusterDir, programs: &Programs) -> [(&'static str, Vec<String>); 2] {
     let command = |name: &str, user: &str, options: &str| {
         words(&format!(
             "{program}
@@ -105,11 +105,11 @@ pub(crate) fn controllers(folder: &ClusterFolder, programs: &Programs) -> [(&'st
             --leader-elect=false
             --profiling=false{options}",
             program = programs.kubernetes(name),
-            kubeconfig = folder.kubeconfig(user).display(),
+            kubeconfig = dir.kubeconfig(user).display(),
             address = ClusterNode::FIRST.address(),
         ))
     };
-    // The default plugin folder would be created on the machine.
+    // The default plugin directory would be created on the machine.
     let manager = format!(
         "
         --root-ca-file={access}/ca.crt
@@ -117,7 +117,7 @@ pub(crate) fn controllers(folder: &ClusterFolder, programs: &Programs) -> [(&'st
         --use-service-account-credentials=true
         --allocate-node-cidrs=false
         --flex-volume-plugin-dir={access}/volume-plugins",
-        access = folder.path().join("access").display()
+        access = dir.path().join("access").display()
     );
     [
         ("kube-controller-manager", command("kube-controller-manager", access::CONTROLLER_MANAGER, &manager)),
@@ -126,7 +126,7 @@ pub(crate) fn controllers(folder: &ClusterFolder, programs: &Programs) -> [(&'st
 }
 
 /// CoreDNS, which StatefulSets need to find their pods. It forwards other names to the machine's resolvers.
-pub(crate) fn dns(folder: &ClusterFolder, programs: &Programs) -> Result<Vec<String>> {
+pub(crate) fn dns(dir: &ClusterDir, programs: &Programs) -> Result<Vec<String>> {
     let resolvers = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     // The plugin fails to start without a resolver.
     let has_resolver = resolvers.lines().any(|line| line.trim_start().starts_with("nameserver"));
@@ -143,15 +143,15 @@ pub(crate) fn dns(folder: &ClusterFolder, programs: &Programs) -> Result<Vec<Str
 }}
 ",
         address = ClusterNode::FIRST.address(),
-        kubeconfig = folder.kubeconfig(access::DNS).display(),
+        kubeconfig = dir.kubeconfig(access::DNS).display(),
     );
-    let file = folder.access("Corefile");
+    let file = dir.access("Corefile");
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
     Ok(words(&format!("{}\n-conf\n{}", programs.dns.display(), file.display())))
 }
 
 /// Manifests of the DNS server's role, and of persistent volumes with a default storage class: there is no provisioner.
-pub(crate) fn objects(folder: &ClusterFolder, nodes: impl Iterator<Item = ClusterNode>) -> Result<String> {
+pub(crate) fn objects(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<String> {
     let mut objects = format!(
         "apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -176,7 +176,7 @@ volumeBindingMode: WaitForFirstConsumer
     );
     for (node, number) in nodes.flat_map(|node| (1..=VOLUMES).map(move |number| (node, number))) {
         let (name, path) = (node.name(), format!("volumes/{number}"));
-        let volume = folder.node(node).join(&path);
+        let volume = dir.node(node).join(&path);
         fs::create_dir_all(&volume).with_context(|| format!("cannot create {}", volume.display()))?;
         // For pods of any user.
         fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
@@ -196,7 +196,7 @@ spec:
       nodeSelectorTerms:
       - matchExpressions: [{{ key: kubernetes.io/hostname, operator: In, values: [{name}] }}]
 ",
-            node::FOLDER
+            node::DIR
         ));
     }
     Ok(objects)

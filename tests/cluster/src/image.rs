@@ -12,7 +12,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
-use xtask::cargo::{Build, agent_binary, companion_binary, gateway_binary, repository, target_folder};
+use xtask::cargo::{Build, agent_binary, connector_binary, gateway_binary, repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::{output, run};
 use xtask::terminal::line;
@@ -28,7 +28,7 @@ pub(crate) enum ImageName {
     /// The node agent
     #[value(name = "slimfaas-agent")]
     Agent,
-    /// The Kafka companion
+    /// The Kafka connector
     #[value(name = "slimfaas-kafka")]
     Kafka,
     /// The example function
@@ -54,13 +54,13 @@ impl ImageName {
         match self {
             Self::Gateway => "SlimFaas",
             Self::Agent => "SlimFaas node agent",
-            Self::Kafka => "SlimFaas Kafka companion",
+            Self::Kafka => "SlimFaas Kafka connector",
             Self::Example => "SlimFaas example function",
             Self::Pause => "SlimFaas pause",
         }
     }
 
-    /// Entrypoint, default arguments and user. The agent is root: it loads kernel programs, and Kubernetes cannot grant
+    /// Entrypoint, default arguments and user. The agent is root: it loads eBPF programs, and Kubernetes cannot grant
     /// capabilities to programs of other users.
     fn process(self) -> (&'static [&'static str], &'static [&'static str], &'static str) {
         // The number of distroless images.
@@ -75,7 +75,7 @@ impl ImageName {
     }
 }
 
-/// Builds the images that tests need. Without a toolchain for kernel programs, returns the reason instead of the
+/// Builds the images that tests need. Without a toolchain for eBPF programs, returns the reason instead of the
 /// agent's.
 pub(crate) fn build_for_tests() -> Result<(Vec<PathBuf>, Option<String>)> {
     let mut names = vec![ImageName::Gateway, ImageName::Example, ImageName::Kafka];
@@ -88,14 +88,14 @@ pub(crate) fn build_for_tests() -> Result<(Vec<PathBuf>, Option<String>)> {
 
 /// Builds images; returns their archives.
 pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>> {
-    let images = target_folder().join("images");
+    let images = target_dir().join("images");
     fs::create_dir_all(&images).with_context(|| format!("cannot create {}", images.display()))?;
     let scratch = tempfile::tempdir_in(&images)?;
     let scratch = scratch.path();
     let needs_gateway = names.iter().any(|name| [ImageName::Gateway, ImageName::Example].contains(name));
     let gateway = needs_gateway.then(|| gateway_binary(profile)).transpose()?;
     let agent = names.contains(&ImageName::Agent).then(|| agent_binary(profile)).transpose()?;
-    let companion = names.contains(&ImageName::Kafka).then(|| companion_binary(profile)).transpose()?;
+    let connector = names.contains(&ImageName::Kafka).then(|| connector_binary(profile)).transpose()?;
     let mut libraries = BTreeSet::new();
     for program in gateway.iter().chain(&agent) {
         libraries.extend(parse_libraries(&output(Command::new("ldd").arg(program))?)?);
@@ -107,12 +107,12 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
     for name in names {
         let root = scratch.join(name.name());
         let program = root.join(name.process().0[0].trim_start_matches('/'));
-        fs::create_dir_all(program.parent().context("a program has a folder")?)?;
+        fs::create_dir_all(program.parent().context("a program has a directory")?)?;
         match name {
             ImageName::Pause => compile_pause(&program)?,
             ImageName::Gateway | ImageName::Example => strip(gateway.as_ref(), &program)?,
             ImageName::Kafka => {
-                strip(companion.as_ref(), &program)?;
+                strip(connector.as_ref(), &program)?;
                 // Only this program needs OpenSSL.
                 let own = parse_libraries(&output(Command::new("ldd").arg(&program))?)?;
                 for file in own.difference(&libraries) {
@@ -168,7 +168,7 @@ fn parse_libraries(listed: &str) -> Result<BTreeSet<String>> {
 }
 
 fn copy(from: &Path, to: &Path, mode: u32) -> Result<()> {
-    fs::create_dir_all(to.parent().context("a file has a folder")?)?;
+    fs::create_dir_all(to.parent().context("a file has a directory")?)?;
     fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
     Ok(fs::set_permissions(to, fs::Permissions::from_mode(mode))?)
 }
@@ -197,10 +197,10 @@ fn pack_layer(scratch: &Path, root: &Path) -> Result<String> {
     Ok(digest)
 }
 
-fn pack(folder: &Path, files: &[&str], archive: &Path) -> Result<()> {
+fn pack(dir: &Path, files: &[&str], archive: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--format=ustar", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mtime=@0"]);
-    run(tar.arg("--file").arg(archive).arg("--directory").arg(folder).args(files))
+    run(tar.arg("--file").arg(archive).arg("--directory").arg(dir).args(files))
 }
 
 fn sha256(file: &Path) -> Result<String> {
@@ -208,7 +208,7 @@ fn sha256(file: &Path) -> Result<String> {
     Ok(sum.split(' ').next().unwrap_or_default().to_owned())
 }
 
-/// Writes an image's archive to the folder `images`.
+/// Writes an image's archive to the directory `images`.
 fn write_image(name: ImageName, scratch: &Path, layers: &[&str], images: &Path) -> Result<PathBuf> {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -270,9 +270,9 @@ mod tests {
     #[test]
     fn same_sources_give_same_image() {
         let build = || {
-            let scratch = tempfile::tempdir().expect("a temporary folder");
+            let scratch = tempfile::tempdir().expect("a temporary directory");
             let root = scratch.path().join("root");
-            fs::create_dir(&root).expect("a new folder");
+            fs::create_dir(&root).expect("a new directory");
             compile_pause(&root.join("pause")).expect("it compiles");
             let layer = pack_layer(scratch.path(), &root).expect("a layer");
             let image = write_image(ImageName::Pause, scratch.path(), &[&layer], scratch.path()).expect("an image");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-/// Name of the cluster's control groups, of its nftables table and of its folder in `/run`.
+/// Name of the cluster's control groups, of its nftables table and of its directory in `/run`.
 pub(crate) const NAME: &str = "slimfaas-cluster";
 
 /// Node 1 is this machine, at `.1`; further nodes are network namespaces.
@@ -48,17 +48,17 @@ impl ClusterNode {
     }
 }
 
-/// The folder of the cluster's files, below the target folder.
+/// The directory of the cluster's files, below the target directory.
 #[derive(Clone)]
-pub(crate) struct ClusterFolder(PathBuf);
+pub(crate) struct ClusterDir(PathBuf);
 
-impl ClusterFolder {
+impl ClusterDir {
     pub(crate) fn below(target: &Path) -> Result<Self> {
-        let folder = target.join("cluster");
+        let dir = target.join("cluster");
         // Nodes mount file systems of their own there (`node::ANCHOR`).
-        let hidden = ["/run", "/var/run", "/var/log", "/var/lib/cni"].iter().find(|hidden| folder.starts_with(hidden));
-        ensure!(hidden.is_none(), "nodes cannot see {}: set CARGO_TARGET_DIR to another folder", folder.display());
-        Ok(Self(folder))
+        let hidden = ["/run", "/var/run", "/var/log", "/var/lib/cni"].iter().find(|hidden| dir.starts_with(hidden));
+        ensure!(hidden.is_none(), "nodes cannot see {}: set CARGO_TARGET_DIR to another directory", dir.display());
+        Ok(Self(dir))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -86,17 +86,17 @@ impl ClusterFolder {
         self.0.join("processes")
     }
 
-    /// The files of one node, which sees them as [`crate::node::FOLDER`].
+    /// The files of one node, which sees them as [`crate::node::DIR`].
     pub(crate) fn node(&self, node: ClusterNode) -> PathBuf {
         self.0.join(node.name())
     }
 
-    /// Creates the folder anew. It contains credentials, so only its owner may read it.
+    /// Creates the directory anew. It contains credentials, so only its owner may read it.
     pub(crate) fn create(&self, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
-        remove_folder(&self.0)?;
-        let folders = [self.logs(), self.processes(), self.access("")];
-        for folder in folders.into_iter().chain(nodes.map(|node| self.node(node).join("cni"))) {
-            fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        remove_dir(&self.0)?;
+        let dirs = [self.logs(), self.processes(), self.access("")];
+        for dir in dirs.into_iter().chain(nodes.map(|node| self.node(node).join("cni"))) {
+            fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
         Ok(())
@@ -109,18 +109,18 @@ impl ClusterFolder {
             if path.is_file() {
                 fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             } else if path != self.logs() {
-                remove_folder(&path)?;
+                remove_dir(&path)?;
             }
         }
         Ok(())
     }
 }
 
-/// Removes a folder and its content, if it exists.
-pub(crate) fn remove_folder(folder: &Path) -> Result<()> {
-    match fs::remove_dir_all(folder) {
+/// Removes a directory and its content, if it exists.
+pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        done => done.with_context(|| format!("cannot remove {}", folder.display())),
+        done => done.with_context(|| format!("cannot remove {}", dir.display())),
     }
 }
 
@@ -129,9 +129,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejects_folders_that_nodes_cannot_see() {
+    fn rejects_dirs_that_nodes_cannot_see() {
         for (target, expected) in [("/a/target", true), ("/run/target", false), ("/runner/target", true)] {
-            assert_eq!(ClusterFolder::below(Path::new(target)).is_ok(), expected, "{target}");
+            assert_eq!(ClusterDir::below(Path::new(target)).is_ok(), expected, "{target}");
         }
     }
 }

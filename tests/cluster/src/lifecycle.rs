@@ -13,7 +13,7 @@ use xtask::interrupts;
 use xtask::packages::output;
 use xtask::terminal::{failure, progress};
 
-use super::layout::{ClusterFolder, ClusterNode, NAME, remove_folder};
+use super::layout::{ClusterDir, ClusterNode, NAME, remove_dir};
 use super::processes::{self, ClusterProcess};
 use super::programs::Programs;
 use super::{access, cgroups, control_plane, network, node};
@@ -39,12 +39,12 @@ const SETTINGS: &[&str] = &[
 /// What the machine keeps of its cluster in `/run`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MachineRecord {
-    /// The cluster's folder.
+    /// The cluster's directory.
     pub(crate) owner: PathBuf,
     /// Original values of [`SETTINGS`].
     settings: BTreeMap<String, String>,
-    /// Folders that were created outside of the cluster's.
-    folders: Vec<PathBuf>,
+    /// Directories that were created outside of the cluster's.
+    dirs: Vec<PathBuf>,
 }
 
 impl MachineRecord {
@@ -80,68 +80,68 @@ pub(crate) fn running() -> Result<Option<MachineRecord>> {
     if cgroups::has_processes()? { MachineRecord::read() } else { Ok(None) }
 }
 
-/// Fails if the running cluster belongs to another target folder.
-pub(crate) fn check_owner(folder: &ClusterFolder) -> Result<()> {
-    let other = running()?.map(|record| record.owner).filter(|owner| owner != folder.path());
+/// Fails if the running cluster belongs to another target directory.
+pub(crate) fn check_owner(dir: &ClusterDir) -> Result<()> {
+    let other = running()?.map(|record| record.owner).filter(|owner| owner != dir.path());
     let other = other.unwrap_or_default();
     ensure!(other.as_os_str().is_empty(), "{} owns the running cluster: take it down from there", other.display());
     Ok(())
 }
 
 /// Starts a cluster and waits until it can run pods. Removes it after a failure, except for its logs.
-pub(crate) fn start(folder: &ClusterFolder, programs: &Programs, nodes: u8, pause: &Path) -> Result<()> {
-    try_start(folder, programs, nodes, pause).inspect_err(|_| {
+pub(crate) fn start(dir: &ClusterDir, programs: &Programs, nodes: u8, pause: &Path) -> Result<()> {
+    try_start(dir, programs, nodes, pause).inspect_err(|_| {
         progress("removing the cluster");
-        if let Err(error) = remove(folder) {
+        if let Err(error) = remove(dir) {
             failure(&format!("cannot remove the cluster: {error:#}"));
         }
     })
 }
 
-fn try_start(folder: &ClusterFolder, programs: &Programs, count: u8, pause: &Path) -> Result<()> {
+fn try_start(dir: &ClusterDir, programs: &Programs, count: u8, pause: &Path) -> Result<()> {
     let nodes = ClusterNode::all(count);
-    prepare_machine(folder)?;
-    folder.create(nodes.clone())?;
+    prepare_machine(dir)?;
+    dir.create(nodes.clone())?;
     cgroups::create(nodes.clone())?;
     network::create()?;
-    access::create(folder, nodes.clone())?;
+    access::create(dir, nodes.clone())?;
 
-    let start = |name: &str, command: &[String]| processes::start(folder, name, command);
-    start("etcd", &control_plane::etcd(folder, programs))?;
-    let api_server = start(control_plane::API_SERVER, &control_plane::api_server(folder, programs)?)?;
+    let start = |name: &str, command: &[String]| processes::start(dir, name, command);
+    start("etcd", &control_plane::etcd(dir, programs))?;
+    let api_server = start(control_plane::API_SERVER, &control_plane::api_server(dir, programs)?)?;
     let mut anchors = Vec::new();
     for node in nodes.clone() {
-        anchors.push((node, start_containerd(folder, node, programs, pause)?));
+        anchors.push((node, start_containerd(dir, node, programs, pause)?));
     }
-    wait_for(folder, control_plane::API_SERVER, &api_server, || kubectl(folder, &["get", "--raw=/readyz"]).is_ok())?;
-    for (name, command) in control_plane::controllers(folder, programs) {
+    wait_for(dir, control_plane::API_SERVER, &api_server, || kubectl(dir, &["get", "--raw=/readyz"]).is_ok())?;
+    for (name, command) in control_plane::controllers(dir, programs) {
         start(name, &command)?;
     }
     for (node, anchor) in anchors {
         let name = node.name();
-        start(&format!("{name}-kubelet"), &node::inside(anchor, node::kubelet(folder, node, programs)))?;
-        start(&format!("{name}-kube-proxy"), &node::inside(anchor, node::kube_proxy(folder, node, programs)))?;
+        start(&format!("{name}-kubelet"), &node::inside(anchor, node::kubelet(dir, node, programs)))?;
+        start(&format!("{name}-kube-proxy"), &node::inside(anchor, node::kube_proxy(dir, node, programs)))?;
     }
-    let objects = folder.access("objects.yaml");
-    fs::write(&objects, control_plane::objects(folder, nodes)?)?;
-    kubectl(folder, &["create", "--validate=false", &format!("--filename={}", objects.display())])?;
-    start("coredns", &control_plane::dns(folder, programs)?)?;
-    wait_for_nodes(folder, count.into())
+    let objects = dir.access("objects.yaml");
+    fs::write(&objects, control_plane::objects(dir, nodes)?)?;
+    kubectl(dir, &["create", "--validate=false", &format!("--filename={}", objects.display())])?;
+    start("coredns", &control_plane::dns(dir, programs)?)?;
+    wait_for_nodes(dir, count.into())
 }
 
 /// Records what will change on the machine, and changes what pods need.
-fn prepare_machine(folder: &ClusterFolder) -> Result<()> {
+fn prepare_machine(dir: &ClusterDir) -> Result<()> {
     network::check_free()?;
     let value = |name: &&str| Some(((*name).to_owned(), fs::read_to_string(setting(name)).ok()?));
-    let missing = node::MOUNT_POINTS.iter().map(PathBuf::from).filter(|folder| !folder.is_dir());
+    let missing = node::MOUNT_POINTS.iter().map(PathBuf::from).filter(|dir| !dir.is_dir());
     let record = MachineRecord {
-        owner: folder.path().to_owned(),
+        owner: dir.path().to_owned(),
         settings: SETTINGS.iter().filter_map(value).collect(),
-        folders: missing.collect(),
+        dirs: missing.collect(),
     };
     record.write()?;
-    for folder in &record.folders {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    for dir in &record.dirs {
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     for name in SETTINGS.iter().take(2).filter(|name| record.settings.contains_key(**name)) {
         fs::write(setting(name), "1").with_context(|| format!("cannot set {name}"))?;
@@ -154,24 +154,24 @@ fn setting(name: &str) -> PathBuf {
 }
 
 /// Starts a node's containerd with the pause image. Returns the process that holds the node's namespaces.
-fn start_containerd(folder: &ClusterFolder, node: ClusterNode, programs: &Programs, pause: &Path) -> Result<u32> {
-    node::configure(folder, node, programs)?;
+fn start_containerd(dir: &ClusterDir, node: ClusterNode, programs: &Programs, pause: &Path) -> Result<u32> {
+    node::configure(dir, node, programs)?;
     let name = node.name();
-    let anchor = processes::start(folder, &name, &node::anchor(folder, node))?;
-    wait_for(folder, &name, &anchor, || folder.node(node).join("anchored").is_file())?;
+    let anchor = processes::start(dir, &name, &node::anchor(dir, node))?;
+    wait_for(dir, &name, &anchor, || dir.node(node).join("anchored").is_file())?;
     if node != ClusterNode::FIRST {
         network::connect(node, anchor.id)?;
     }
     let name = format!("{name}-containerd");
-    let containerd = processes::start(folder, &name, &node::inside(anchor.id, node::containerd(programs)))?;
-    wait_for(folder, &name, &containerd, || node::has_containerd(anchor.id))?;
+    let containerd = processes::start(dir, &name, &node::inside(anchor.id, node::containerd(programs)))?;
+    wait_for(dir, &name, &containerd, || node::has_containerd(anchor.id))?;
     node::import_image(anchor.id, pause)?;
     Ok(anchor.id)
 }
 
 /// Waits until `is_ready`. Fails with the end of the process's log if it ends or takes too long.
 pub(crate) fn wait_for(
-    folder: &ClusterFolder,
+    dir: &ClusterDir,
     name: &str,
     process: &ClusterProcess,
     is_ready: impl Fn() -> bool,
@@ -180,29 +180,29 @@ pub(crate) fn wait_for(
     progress(&format!("waiting for {name}"));
     while !is_ready() {
         interrupts::check()?;
-        ensure!(process.is_alive(), "{name} ended: {}", processes::last_lines(folder, name));
-        ensure!(Instant::now() < deadline, "{name} is not ready in time: {}", processes::last_lines(folder, name));
+        ensure!(process.is_alive(), "{name} ended: {}", processes::last_lines(dir, name));
+        ensure!(Instant::now() < deadline, "{name} is not ready in time: {}", processes::last_lines(dir, name));
         std::thread::sleep(CHECK_INTERVAL);
     }
     Ok(())
 }
 
 /// Waits until all nodes are ready and pods can use the default service account.
-fn wait_for_nodes(folder: &ClusterFolder, count: usize) -> Result<()> {
+fn wait_for_nodes(dir: &ClusterDir, count: usize) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     progress("waiting for the nodes");
     loop {
         interrupts::check()?;
-        for (name, process) in processes::all(folder)? {
-            ensure!(process.is_alive(), "{name} ended: {}", processes::last_lines(folder, &name));
+        for (name, process) in processes::all(dir)? {
+            ensure!(process.is_alive(), "{name} ended: {}", processes::last_lines(dir, &name));
         }
-        let nodes = nodes(folder).unwrap_or_default();
+        let nodes = nodes(dir).unwrap_or_default();
         let ready = nodes.iter().filter(|node| node.is_ready).count();
-        if ready == count && kubectl(folder, &["get", "serviceaccount/default"]).is_ok() {
+        if ready == count && kubectl(dir, &["get", "serviceaccount/default"]).is_ok() {
             return Ok(());
         }
         let reason = nodes.into_iter().find(|node| !node.is_ready).map_or(String::new(), |node| node.message);
-        let logs = folder.logs();
+        let logs = dir.logs();
         ensure!(Instant::now() < deadline, "{ready} of {count} nodes are ready: {reason}; see {}", logs.display());
         std::thread::sleep(CHECK_INTERVAL);
     }
@@ -215,10 +215,10 @@ pub(crate) struct NodeStatus {
     pub(crate) message: String,
 }
 
-pub(crate) fn nodes(folder: &ClusterFolder) -> Result<Vec<NodeStatus>> {
+pub(crate) fn nodes(dir: &ClusterDir) -> Result<Vec<NodeStatus>> {
     const FORMAT: &str = "--output=jsonpath={range .items[*]}{.metadata.name}{'\\t'}\
         {.status.conditions[?(@.type=='Ready')].status}{'\\t'}{.status.conditions[?(@.type=='Ready')].message}{'\\n'}{end}";
-    let listed = kubectl(folder, &["get", "nodes", FORMAT])?;
+    let listed = kubectl(dir, &["get", "nodes", FORMAT])?;
     let parse = |line: &str| {
         let mut fields = line.split('\t').map(str::to_owned);
         let (name, status) = (fields.next()?, fields.next()?);
@@ -227,18 +227,16 @@ pub(crate) fn nodes(folder: &ClusterFolder) -> Result<Vec<NodeStatus>> {
     Ok(listed.lines().filter_map(parse).collect())
 }
 
-pub(crate) fn kubectl(folder: &ClusterFolder, arguments: &[&str]) -> Result<String> {
+pub(crate) fn kubectl(dir: &ClusterDir, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(super::programs::clients()?.0);
-    output(
-        command.args(arguments).arg("--request-timeout=5s").env("KUBECONFIG", folder.kubeconfig(access::ADMINISTRATOR)),
-    )
+    output(command.args(arguments).arg("--request-timeout=5s").env("KUBECONFIG", dir.kubeconfig(access::ADMINISTRATOR)))
 }
 
 /// Ends and removes whatever exists of a cluster, except for its logs.
-pub(crate) fn remove(folder: &ClusterFolder) -> Result<()> {
+pub(crate) fn remove(dir: &ClusterDir) -> Result<()> {
     cgroups::remove()?;
     network::remove()?;
-    folder.clear()?;
+    dir.clear()?;
     if let Some(record) = MachineRecord::read()? {
         for (name, value) in &record.settings {
             // Some can be read but not written, even with their own value.
@@ -246,10 +244,10 @@ pub(crate) fn remove(folder: &ClusterFolder) -> Result<()> {
                 fs::write(setting(name), value).with_context(|| format!("cannot restore {name}"))?;
             }
         }
-        for folder in &record.folders {
+        for dir in &record.dirs {
             // Fails if other programs have created files there meanwhile.
-            let _in_use = fs::remove_dir(folder);
+            let _in_use = fs::remove_dir(dir);
         }
     }
-    remove_folder(&Path::new("/run").join(NAME))
+    remove_dir(&Path::new("/run").join(NAME))
 }

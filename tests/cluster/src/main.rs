@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use xtask::cargo::{Build, cargo, target_folder};
+use xtask::cargo::{Build, cargo, target_dir};
 use xtask::interrupts;
 use xtask::packages::path_variable;
 use xtask::terminal::{Colour, exit_code, failure, line, paint, progress};
 
 use image::ImageName;
-use layout::{ClusterFolder, ClusterNode, NODES_MAX};
+use layout::{ClusterDir, ClusterNode, NODES_MAX};
 
 /// For a stopped process to end by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -110,48 +110,48 @@ fn main() -> ExitCode {
 /// `Ok(false)`: the command ran and reported a failure.
 fn run(action: ClusterCommand) -> Result<bool> {
     interrupts::catch()?;
-    let folder = ClusterFolder::below(&target_folder())?;
+    let dir = ClusterDir::below(&target_dir())?;
     match action {
         ClusterCommand::Up { nodes } => {
-            up(&folder, nodes)?;
-            line(&format!("export KUBECONFIG={}", folder.kubeconfig(access::ADMINISTRATOR).display()));
+            up(&dir, nodes)?;
+            line(&format!("export KUBECONFIG={}", dir.kubeconfig(access::ADMINISTRATOR).display()));
         }
-        ClusterCommand::Down => down(&folder)?,
-        ClusterCommand::Status => return status(&folder),
-        ClusterCommand::LoadImage { files } => load_images(&folder, &files)?,
+        ClusterCommand::Down => down(&dir)?,
+        ClusterCommand::Status => return status(&dir),
+        ClusterCommand::LoadImage { files } => load_images(&dir, &files)?,
         ClusterCommand::Stop { name, kill } => {
-            processes::find(&folder, &name)?.end(if kill { Duration::ZERO } else { GRACE_PERIOD })?;
+            processes::find(&dir, &name)?.end(if kill { Duration::ZERO } else { GRACE_PERIOD })?;
         }
-        ClusterCommand::Start { name } => processes::restart(&folder, &name)?,
+        ClusterCommand::Start { name } => processes::restart(&dir, &name)?,
         ClusterCommand::Image { names } => {
             let names = if names.is_empty() { ValueEnum::value_variants() } else { &*names };
             image::build(names, Build::Dist)?;
         }
-        ClusterCommand::Compare { rival } => return compare(&folder, rival),
-        ClusterCommand::RunTests { command } => return run_tests(&folder, &command, None),
+        ClusterCommand::Compare { rival } => return compare(&dir, rival),
+        ClusterCommand::RunTests { command } => return run_tests(&dir, &command, None),
     }
     Ok(true)
 }
 
-fn up(folder: &ClusterFolder, nodes: u8) -> Result<()> {
+fn up(dir: &ClusterDir, nodes: u8) -> Result<()> {
     lifecycle::check_machine()?;
     let programs = programs::Programs::install()?;
     let pause = image::build(&[ImageName::Pause], Build::Release)?.remove(0);
     let _lock = lock_machine()?;
-    lifecycle::check_owner(folder)?;
+    lifecycle::check_owner(dir)?;
     let start = Instant::now();
-    lifecycle::remove(folder).context("cannot remove the previous cluster")?;
-    lifecycle::start(folder, &programs, nodes, &pause)?;
+    lifecycle::remove(dir).context("cannot remove the previous cluster")?;
+    lifecycle::start(dir, &programs, nodes, &pause)?;
     progress(&format!("{nodes} node(s) ready in {:.1} s", start.elapsed().as_secs_f64()));
     Ok(())
 }
 
-fn down(folder: &ClusterFolder) -> Result<()> {
+fn down(dir: &ClusterDir) -> Result<()> {
     lifecycle::check_machine()?;
     let _lock = lock_machine()?;
-    lifecycle::check_owner(folder)?;
+    lifecycle::check_owner(dir)?;
     let start = Instant::now();
-    lifecycle::remove(folder)?;
+    lifecycle::remove(dir)?;
     progress(&format!("removed the cluster in {:.1} s", start.elapsed().as_secs_f64()));
     Ok(())
 }
@@ -161,11 +161,11 @@ fn lock_machine() -> Result<std::fs::File> {
 }
 
 /// Returns whether all processes run and all nodes are ready.
-fn status(folder: &ClusterFolder) -> Result<bool> {
-    if let Err(error) = lifecycle::check_owner(folder) {
+fn status(dir: &ClusterDir) -> Result<bool> {
+    if let Err(error) = lifecycle::check_owner(dir) {
         line(&format!("{error:#}"));
     }
-    let processes = processes::all(folder)?;
+    let processes = processes::all(dir)?;
     if processes.is_empty() {
         line("no cluster is running; start one with `cargo xtask cluster up`");
         return Ok(false);
@@ -179,17 +179,17 @@ fn status(folder: &ClusterFolder) -> Result<bool> {
     for (name, process) in processes {
         show(&name, process.is_alive(), &format!("process {}", process.id));
     }
-    match lifecycle::nodes(folder) {
+    match lifecycle::nodes(dir) {
         Ok(nodes) => nodes.iter().for_each(|node| show(&node.name, node.is_ready, &node.message)),
         Err(error) => show("nodes", false, &format!("{error:#}")),
     }
-    line(&format!("export KUBECONFIG={}", folder.kubeconfig(access::ADMINISTRATOR).display()));
+    line(&format!("export KUBECONFIG={}", dir.kubeconfig(access::ADMINISTRATOR).display()));
     Ok(is_well)
 }
 
-fn load_images(folder: &ClusterFolder, files: &[PathBuf]) -> Result<()> {
+fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
     let names: Vec<String> = ClusterNode::all(NODES_MAX).map(ClusterNode::name).collect();
-    let mut nodes = processes::all(folder)?;
+    let mut nodes = processes::all(dir)?;
     nodes.retain(|(name, anchor)| names.contains(name) && anchor.is_alive());
     ensure!(!nodes.is_empty(), "no cluster is running; start one with `cargo xtask cluster up`");
     for file in files {
@@ -203,7 +203,7 @@ fn load_images(folder: &ClusterFolder, files: &[PathBuf]) -> Result<()> {
 }
 
 /// Runs a comparison, which is a test of the e2e suite.
-fn compare(folder: &ClusterFolder, rival: Rival) -> Result<bool> {
+fn compare(dir: &ClusterDir, rival: Rival) -> Result<bool> {
     let name = match rival {
         Rival::Hpa => "autoscalers::hpa",
         Rival::Keda => "autoscalers::keda",
@@ -213,16 +213,16 @@ fn compare(folder: &ClusterFolder, rival: Rival) -> Result<bool> {
     let cargo = cargo(&tests.split(' ').chain([name, "--", "--ignored", "--nocapture"]).collect::<Vec<_>>());
     let command: Vec<OsString> =
         [cargo.get_program()].into_iter().chain(cargo.get_args()).map(OsString::from).collect();
-    run_tests(folder, &command, Some(rival))
+    run_tests(dir, &command, Some(rival))
 }
 
 /// Runs the e2e suite with the cluster of `KUBECONFIG`, the running one, or one that is started for it and removed
 /// afterwards. Without any, the suite itself skips its tests or fails. `rival` is added to a cluster of this machine.
-fn run_tests(folder: &ClusterFolder, command: &[OsString], rival: Option<Rival>) -> Result<bool> {
+fn run_tests(dir: &ClusterDir, command: &[OsString], rival: Option<Rival>) -> Result<bool> {
     let mut tests = Command::new(&command[0]);
     tests.args(&command[1..]);
     let succeeds = |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
-    let kubeconfig = folder.kubeconfig(access::ADMINISTRATOR);
+    let kubeconfig = dir.kubeconfig(access::ADMINISTRATOR);
     let is_foreign = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
     if !is_foreign && let Err(error) = lifecycle::check_machine() {
         return succeeds(tests.env("SLIMFAAS_NO_CLUSTER", format!("{error:#}")));
@@ -233,26 +233,26 @@ fn run_tests(folder: &ClusterFolder, command: &[OsString], rival: Option<Rival>)
         return succeeds(&mut tests);
     }
     // Checked before images are built, which takes minutes.
-    lifecycle::check_owner(folder)?;
+    lifecycle::check_owner(dir)?;
     let (images, no_agent) = match rival {
         Some(Rival::Hpa | Rival::Keda) => (image::build(&[ImageName::Gateway, ImageName::Example], Build::Dist)?, None),
         Some(Rival::ColdStarts) | None => image::build_for_tests()?,
     };
     let is_running = lifecycle::running()?.is_some();
     if !is_running {
-        up(folder, TEST_NODES)?;
+        up(dir, TEST_NODES)?;
     }
     let run = || {
-        load_images(folder, &images)?;
+        load_images(dir, &images)?;
         if matches!(rival, Some(Rival::Hpa | Rival::Keda)) {
-            autoscalers::start_metrics_server(folder)?;
+            autoscalers::start_metrics_server(dir)?;
         }
         if rival == Some(Rival::Keda) {
-            autoscalers::start_keda(folder)?;
+            autoscalers::start_keda(dir)?;
         }
-        tests.env("KUBECONFIG", kubeconfig).env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(folder));
+        tests.env("KUBECONFIG", kubeconfig).env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir));
         tests.env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?);
-        let api_server = processes::find(folder, control_plane::API_SERVER)?;
+        let api_server = processes::find(dir, control_plane::API_SERVER)?;
         tests.env("SLIMFAAS_APISERVER_PID", api_server.id.to_string());
         if let Some(reason) = no_agent {
             tests.env("SLIMFAAS_NO_AGENT", reason);
@@ -260,7 +260,7 @@ fn run_tests(folder: &ClusterFolder, command: &[OsString], rival: Option<Rival>)
         succeeds(&mut tests)
     };
     let result = run();
-    if !is_running && let Err(error) = down(folder) {
+    if !is_running && let Err(error) = down(dir) {
         failure(&format!("cannot remove the cluster: {error:#}"));
     }
     result

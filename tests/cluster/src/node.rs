@@ -8,18 +8,18 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use xtask::packages::{output, run};
 
-use super::layout::{ClusterFolder, ClusterNode, POD_NETWORK};
+use super::layout::{ClusterDir, ClusterNode, POD_NETWORK};
 use super::programs::Programs;
 use super::{access, control_plane::words, image, network};
 
-/// Where a node sees its own folder ([`ClusterFolder::node`]). Short, because paths of sockets are limited to 107
+/// Where a node sees its own directory ([`ClusterDir::node`]). Short, because paths of sockets are limited to 107
 /// bytes.
-pub(crate) const FOLDER: &str = "/run/node";
+pub(crate) const DIR: &str = "/run/node";
 
-/// Folders of the machine over which a node mounts its own. They must exist.
+/// Directories of the machine over which a node mounts its own. They must exist.
 pub(crate) const MOUNT_POINTS: &[&str] = &["/var/lib/cni", "/var/lib/kubelet"];
 
-/// Runs as the node's first process, with the node's folder as `$0`, and keeps its namespaces open.
+/// Runs as the node's first process, with the node's directory as `$0`, and keeps its namespaces open.
 ///
 /// Replaces all fixed paths where containerd, runc and the kubelet keep state. Mounts are shared, for volumes with
 /// mount propagation, but only among the node's own namespaces.
@@ -41,12 +41,12 @@ echo ready > /run/node/anchored
 exec sleep infinity
 "#;
 
-/// The command of the node's first process. When it is ready, the file `anchored` exists in the node's folder.
-pub(crate) fn anchor(folder: &ClusterFolder, node: ClusterNode) -> Vec<String> {
+/// The command of the node's first process. When it is ready, the file `anchored` exists in the node's directory.
+pub(crate) fn anchor(dir: &ClusterDir, node: ClusterNode) -> Vec<String> {
     let namespaces: &[&str] = if node == ClusterNode::FIRST { &[] } else { &["--net"] };
     let start =
         [&["unshare", "--mount", "--propagation", "private"], namespaces, &["--", "sh", "-euc", ANCHOR]].concat();
-    start.into_iter().map(str::to_owned).chain([folder.node(node).display().to_string()]).collect()
+    start.into_iter().map(str::to_owned).chain([dir.node(node).display().to_string()]).collect()
 }
 
 /// `command` in the namespaces of process `anchor`.
@@ -56,30 +56,30 @@ pub(crate) fn inside(anchor: u32, command: impl IntoIterator<Item = String>) -> 
 }
 
 /// Writes the configuration of the node's processes.
-pub(crate) fn configure(folder: &ClusterFolder, node: ClusterNode, programs: &Programs) -> Result<()> {
+pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Result<()> {
     let files = [
         ("containerd.toml", containerd_config(&programs.cni)),
         ("cni/10-pods.conflist", network::pod_network_config(node)),
-        ("kubelet.yaml", kubelet_config(folder, node)),
+        ("kubelet.yaml", kubelet_config(dir, node)),
         // For pods that do not use the cluster's DNS. The machine's file may be a link into /run.
         ("resolv.conf", fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
     ];
     for (name, content) in files {
-        let file = folder.node(node).join(name);
+        let file = dir.node(node).join(name);
         fs::write(&file, content).with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(())
 }
 
 pub(crate) fn containerd(programs: &Programs) -> Vec<String> {
-    words(&format!("{}\n--config\n{FOLDER}/containerd.toml", programs.containerd.display()))
+    words(&format!("{}\n--config\n{DIR}/containerd.toml", programs.containerd.display()))
 }
 
 fn containerd_config(cni_plugins: &Path) -> String {
-    // The disabled plugins probe for file systems that are not used here, or create folders on the machine.
+    // The disabled plugins probe for file systems that are not used here, or create directories on the machine.
     format!(
         r#"version = 2
-root = "{FOLDER}/containerd"
+root = "{DIR}/containerd"
 state = "/run/containerd"
 disabled_plugins = [
     "io.containerd.internal.v1.opt",
@@ -99,7 +99,7 @@ restrict_oom_score_adj = true
 
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "{plugins}"
-conf_dir = "{FOLDER}/cni"
+conf_dir = "{DIR}/cni"
 
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 runtime_type = "io.containerd.runc.v2"
@@ -112,22 +112,22 @@ SystemdCgroup = false
     )
 }
 
-pub(crate) fn kubelet(folder: &ClusterFolder, node: ClusterNode, programs: &Programs) -> Vec<String> {
+pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Vec<String> {
     words(&format!(
         "{kubelet}
-        --config={FOLDER}/kubelet.yaml
+        --config={DIR}/kubelet.yaml
         --kubeconfig={kubeconfig}
         --hostname-override={name}
         --node-ip={address}",
         kubelet = programs.kubernetes("kubelet"),
-        kubeconfig = folder.kubeconfig(&access::kubelet(node)).display(),
+        kubeconfig = dir.kubeconfig(&access::kubelet(node)).display(),
         name = node.name(),
         address = node.address(),
     ))
 }
 
-fn kubelet_config(folder: &ClusterFolder, node: ClusterNode) -> String {
-    let file = |name: &str| folder.access(name).display().to_string();
+fn kubelet_config(dir: &ClusterDir, node: ClusterNode) -> String {
+    let file = |name: &str| dir.access(name).display().to_string();
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -149,11 +149,11 @@ enforceNodeAllocatable: []
 oomScoreAdj: 0
 # Chains for hostPorts, which are not used and would stay on the machine.
 makeIPTablesUtilChains: false
-podLogsDir: {FOLDER}/pod-logs
-volumePluginDir: {FOLDER}/volume-plugins
+podLogsDir: {DIR}/pod-logs
+volumePluginDir: {DIR}/volume-plugins
 clusterDNS: ['{dns}']
 clusterDomain: cluster.local
-resolvConf: {FOLDER}/resolv.conf
+resolvConf: {DIR}/resolv.conf
 # The disk is shared with the rest of the machine: a full one must not evict pods or remove images, which cannot be
 # pulled again.
 evictionHard: {{ memory.available: 0%, nodefs.available: 0%, nodefs.inodesFree: 0%, imagefs.available: 0% }}
@@ -170,7 +170,7 @@ imageGCLowThresholdPercent: 99
     )
 }
 
-pub(crate) fn kube_proxy(folder: &ClusterFolder, node: ClusterNode, programs: &Programs) -> Vec<String> {
+pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Vec<String> {
     // A limit of 0 leaves the machine's connection tracking unchanged.
     words(&format!(
         "{proxy}
@@ -185,7 +185,7 @@ pub(crate) fn kube_proxy(folder: &ClusterFolder, node: ClusterNode, programs: &P
         --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0",
         proxy = programs.kubernetes("kube-proxy"),
-        kubeconfig = folder.kubeconfig(access::PROXY).display(),
+        kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
         address = node.address(),
     ))

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::cgroups;
-use super::layout::{ClusterFolder, NAME};
+use super::layout::{ClusterDir, NAME};
 
 /// Poll interval for the end of processes.
 pub(crate) const POLL: Duration = Duration::from_millis(10);
@@ -66,33 +66,33 @@ fn parse_start_time(stat: &str) -> Option<u64> {
 }
 
 /// Starts a process with its output in the log `name`.
-pub(crate) fn start(folder: &ClusterFolder, name: &str, command: &[String]) -> Result<ClusterProcess> {
-    let log = File::options().create(true).append(true).open(log_file(folder, name));
+pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProcess> {
+    let log = File::options().create(true).append(true).open(log_file(dir, name));
     let log = log.with_context(|| format!("cannot open the log of {name}"))?;
     let mut shell = Command::new("setsid");
     shell.args(["sh", "-ec", JOIN_GROUP]).arg(cgroups::system_group()?).args(command).current_dir("/");
     let child = shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
     let id = child.with_context(|| format!("cannot start {name}"))?.id();
-    let start = start_time(id).with_context(|| format!("{name} ended: {}", last_lines(folder, name)))?;
+    let start = start_time(id).with_context(|| format!("{name} ended: {}", last_lines(dir, name)))?;
     let process = ClusterProcess { id, start, command: command.to_vec() };
-    fs::write(record_file(folder, name), serde_json::to_string(&process)?)?;
+    fs::write(record_file(dir, name), serde_json::to_string(&process)?)?;
     // From then on, `down` finds it.
     while !fs::read_to_string(format!("/proc/{id}/cgroup")).unwrap_or_default().contains(NAME) {
-        ensure!(process.is_alive(), "{name} ended: {}", last_lines(folder, name));
+        ensure!(process.is_alive(), "{name} ended: {}", last_lines(dir, name));
         std::thread::sleep(POLL);
     }
     Ok(process)
 }
 
 /// Starts a stopped process again, with the same command.
-pub(crate) fn restart(folder: &ClusterFolder, name: &str) -> Result<()> {
-    let old = find(folder, name)?;
+pub(crate) fn restart(dir: &ClusterDir, name: &str) -> Result<()> {
+    let old = find(dir, name)?;
     ensure!(!old.is_alive(), "{name} is running");
-    start(folder, name, &old.command).map(drop)
+    start(dir, name, &old.command).map(drop)
 }
 
-pub(crate) fn find(folder: &ClusterFolder, name: &str) -> Result<ClusterProcess> {
-    let mut all = all(folder)?;
+pub(crate) fn find(dir: &ClusterDir, name: &str) -> Result<ClusterProcess> {
+    let mut all = all(dir)?;
     let Some(index) = all.iter().position(|(known, _)| known == name) else {
         let names: Vec<&str> = all.iter().map(|(name, _)| &**name).collect();
         bail!("no process {name}; available: {}", names.join(", "))
@@ -101,9 +101,9 @@ pub(crate) fn find(folder: &ClusterFolder, name: &str) -> Result<ClusterProcess>
 }
 
 /// All processes that were started, ordered by name.
-pub(crate) fn all(folder: &ClusterFolder) -> Result<Vec<(String, ClusterProcess)>> {
+pub(crate) fn all(dir: &ClusterDir) -> Result<Vec<(String, ClusterProcess)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder.processes()).into_iter().flatten() {
+    for entry in fs::read_dir(dir.processes()).into_iter().flatten() {
         let path = entry?.path();
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let process = serde_json::from_str(&fs::read_to_string(&path)?);
@@ -113,17 +113,17 @@ pub(crate) fn all(folder: &ClusterFolder) -> Result<Vec<(String, ClusterProcess)
     Ok(found)
 }
 
-fn record_file(folder: &ClusterFolder, name: &str) -> PathBuf {
-    folder.processes().join(format!("{name}.json"))
+fn record_file(dir: &ClusterDir, name: &str) -> PathBuf {
+    dir.processes().join(format!("{name}.json"))
 }
 
-fn log_file(folder: &ClusterFolder, name: &str) -> PathBuf {
-    folder.logs().join(format!("{name}.log"))
+fn log_file(dir: &ClusterDir, name: &str) -> PathBuf {
+    dir.logs().join(format!("{name}.log"))
 }
 
 /// The end of a process's log.
-pub(crate) fn last_lines(folder: &ClusterFolder, name: &str) -> String {
-    let text = String::from_utf8_lossy(&fs::read(log_file(folder, name)).unwrap_or_default()).into_owned();
+pub(crate) fn last_lines(dir: &ClusterDir, name: &str) -> String {
+    let text = String::from_utf8_lossy(&fs::read(log_file(dir, name)).unwrap_or_default()).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(5)..].join("\n  ")
 }

@@ -1,4 +1,4 @@
-//! The cluster's programs: Debian packages, and Go modules of this folder, built once into a cache outside `target/`.
+//! The cluster's programs: Debian packages, and Go modules of this directory, built once into a cache outside `target/`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use xtask::cargo::repository;
 use xtask::packages::{self, build_go, find, output};
 use xtask::terminal::progress;
 
-/// Overrides the folder of built programs.
-const FOLDER: &str = "SLIMFAAS_KUBE_CACHE";
-/// Names the cache, so that another version is built into another folder.
+/// Overrides the directory of built programs.
+const DIR: &str = "SLIMFAAS_KUBE_CACHE";
+/// Names the cache, so that another version is built into another directory.
 const KUBERNETES: &str = "v1.34.2";
 
 /// Linker flags with the versions that the programs report.
@@ -29,7 +29,7 @@ const GO_VERSION: &str = "go1.27.3";
 const HELM: &str = "helm-v3.19.5";
 const COREDNS: &str = "coredns-v1.13.1";
 
-/// File name, folder of the module, package, linker flags. What builds fastest comes first.
+/// File name, directory of the module, package, linker flags. What builds fastest comes first.
 const BUILT: &[(&str, &str, &str, &str)] = &[
     ("kubectl", "kubernetes", "k8s.io/kubernetes/cmd/kubectl", KUBERNETES_FLAGS),
     (HELM, "helm", "helm.sh/helm/v3/cmd/helm", HELM_FLAGS),
@@ -51,13 +51,13 @@ const PACKAGED: &[(&str, &str)] = &[
     ("nsenter", "util-linux"),
     ("mount", "mount"),
 ];
-/// Folders of the network plugins: of Debian's package, and of the project's releases.
-const CNI_FOLDERS: &[&str] = &["/usr/lib/cni", "/opt/cni/bin"];
+/// Directories of the network plugins: of Debian's package, and of the project's releases.
+const CNI_DIRS: &[&str] = &["/usr/lib/cni", "/opt/cni/bin"];
 
 pub(crate) struct Programs {
     pub(crate) etcd: PathBuf,
     pub(crate) containerd: PathBuf,
-    /// The folder of the network plugins.
+    /// The directory of the network plugins.
     pub(crate) cni: PathBuf,
     pub(crate) dns: PathBuf,
     built: PathBuf,
@@ -66,7 +66,7 @@ pub(crate) struct Programs {
 impl Programs {
     /// Installs or builds what is missing.
     pub(crate) fn install() -> Result<Self> {
-        let cni = || CNI_FOLDERS.iter().map(PathBuf::from).find(|folder| folder.join("host-local").is_file());
+        let cni = || CNI_DIRS.iter().map(PathBuf::from).find(|dir| dir.join("host-local").is_file());
         packages::install("the cluster", || {
             let mut missing = packages::missing(PACKAGED);
             if cni().is_none() {
@@ -91,11 +91,11 @@ impl Programs {
 
 /// kubectl and Helm, built if missing.
 pub(crate) fn clients() -> Result<(PathBuf, PathBuf)> {
-    let folder = build(2)?;
-    Ok((folder.join("kubectl"), folder.join(HELM)))
+    let dir = build(2)?;
+    Ok((dir.join("kubectl"), dir.join(HELM)))
 }
 
-/// A program of a Go module that is built in its own folder, with the dependencies that it is released with.
+/// A program of a Go module that is built in its own directory, with the dependencies that it is released with.
 pub(crate) struct ModuleProgram {
     /// With the version.
     pub(crate) module: &'static str,
@@ -105,42 +105,42 @@ pub(crate) struct ModuleProgram {
 }
 
 impl ModuleProgram {
-    /// The program, built if missing, and the folder of its module.
+    /// The program, built if missing, and the directory of its module.
     pub(crate) fn install(&self) -> Result<(PathBuf, PathBuf)> {
         let (_, version) = self.module.split_once('@').context("a module has a version")?;
         let program = cache()?.join(format!("{}-{version}", self.name));
         let mut download = Command::new("go");
         download.args(["mod", "download", "-json", self.module]).env("GOTOOLCHAIN", GO_VERSION);
         let module: serde_json::Value = serde_json::from_str(&output(&mut download)?)?;
-        let folder = PathBuf::from(module["Dir"].as_str().context("a downloaded module has a folder")?);
+        let dir = PathBuf::from(module["Dir"].as_str().context("a downloaded module has a directory")?);
         if !program.is_file() {
             let _lock = lock(&cache()?.join("build.lock"))?;
             progress(&format!("building {}: up to 20 minutes, once", program.display()));
-            build_go(&folder, self.package, "-s -w", &program, Some(GO_VERSION))?;
+            build_go(&dir, self.package, "-s -w", &program, Some(GO_VERSION))?;
         }
-        Ok((program, folder))
+        Ok((program, dir))
     }
 }
 
 fn cache() -> Result<PathBuf> {
-    packages::cache_folder(FOLDER, &format!("slimfaas-kube/{KUBERNETES}"))
+    packages::cache_dir(DIR, &format!("slimfaas-kube/{KUBERNETES}"))
 }
 
-/// Builds the missing ones of the first `count` programs; returns their folder.
+/// Builds the missing ones of the first `count` programs; returns their directory.
 fn build(count: usize) -> Result<PathBuf> {
-    let folder = cache()?;
+    let dir = cache()?;
     let wanted = &BUILT[..count];
-    if wanted.iter().all(|(name, ..)| folder.join(name).is_file()) {
-        return Ok(folder);
+    if wanted.iter().all(|(name, ..)| dir.join(name).is_file()) {
+        return Ok(dir);
     }
-    let _lock = lock(&folder.join("build.lock"))?;
-    progress(&format!("building {count} programs into {}: up to 20 minutes, once", folder.display()));
-    for (name, module, package, flags) in wanted.iter().filter(|(name, ..)| !folder.join(name).is_file()) {
+    let _lock = lock(&dir.join("build.lock"))?;
+    progress(&format!("building {count} programs into {}: up to 20 minutes, once", dir.display()));
+    for (name, module, package, flags) in wanted.iter().filter(|(name, ..)| !dir.join(name).is_file()) {
         let start = Instant::now();
-        build_go(&repository().join("tests/cluster").join(module), package, flags, &folder.join(name), None)?;
+        build_go(&repository().join("tests/cluster").join(module), package, flags, &dir.join(name), None)?;
         progress(&format!("built {name} in {:.0} s", start.elapsed().as_secs_f64()));
     }
-    Ok(folder)
+    Ok(dir)
 }
 
 /// An exclusive lock, held until it is dropped.

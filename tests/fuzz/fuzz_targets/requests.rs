@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use slimfaas_gateway::proxy::direct::plain::PlainRequest;
 use slimfaas_gateway::proxy::router::{Route, route};
 use slimfaas_gateway::proxy::upstream::{prepare, write_request};
-use slimfaas_gateway::state::queue::request::{ElementBody, StoredRequest};
+use slimfaas_gateway::state::queue::request::{QueuedBody, StoredRequest};
 
 fuzz_target!(|input: &[u8]| {
     let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("function:8080"));
@@ -32,8 +32,8 @@ fuzz_target!(|input: &[u8]| {
     let line = |head: &[u8]| head.split(|byte| *byte == b'\n').next().map(<[u8]>::to_vec);
     assert_eq!(line(&direct), line(&by_hyper));
     assert_eq!(slimfaas_fuzz::headers(&direct), slimfaas_fuzz::headers(&by_hyper));
-    let stored = request.stored_head().with_body(&ElementBody::Inline(Bytes::new()));
-    let stored = StoredRequest::decode(stored).expect("the form of stored requests");
+    let stored = request.stored_head().with_body(&QueuedBody::Inline(Bytes::new()));
+    let stored = StoredRequest::decode(stored).expect("the form of queued requests");
     let with_method = format!("{} {} HTTP/1.1\r", stored.method, stored.path_and_query);
     assert_eq!(Some(with_method.into_bytes()), line(&direct));
     let mut headers: Vec<_> = stored.headers.iter().map(|(name, value)| (name.clone(), value.to_vec())).collect();

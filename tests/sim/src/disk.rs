@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rand::Rng;
 use slimfaas_gateway::store::{StorageBackend, StoreBackend};
 
-use crate::dice::Dice;
+use crate::rng::SharedRng;
 
 /// Disks write sectors of this size atomically.
 const SECTOR: usize = 512;
@@ -92,7 +92,7 @@ impl Disk {
     }
 
     /// The disk for the next process. The former one can no longer write to it.
-    pub fn crash(&self, crash: Crash, dice: &Dice) -> Self {
+    pub fn crash(&self, crash: Crash, rng: &SharedRng) -> Self {
         let mut state = self.state();
         state.is_gone = true;
         let ignores_syncs = state.ignores_syncs;
@@ -100,7 +100,7 @@ impl Disk {
             let present = match crash {
                 Crash::Process => file.present.clone(),
                 Crash::Power => file.durable.clone(),
-                Crash::TornPower => torn(file, dice),
+                Crash::TornPower => torn(file, rng),
             };
             let durable = if ignores_syncs { file.durable.clone() } else { present.clone() };
             Content { durable, present, unsynced: Vec::new() }
@@ -121,7 +121,7 @@ impl Disk {
 }
 
 /// Lengths are kept; the file system is not simulated.
-fn torn(file: &Content, dice: &Dice) -> Vec<u8> {
+fn torn(file: &Content, rng: &SharedRng) -> Vec<u8> {
     let mut bytes = file.durable.clone();
     for change in file.unsynced.iter().filter(|change| matches!(change, Change::Length(_))) {
         change.make(&mut bytes);
@@ -134,12 +134,12 @@ fn torn(file: &Content, dice: &Dice) -> Vec<u8> {
     });
     for (_, change) in writes {
         let Change::Bytes(at, data) = change else { continue };
-        if !dice.chance(0.5) {
+        if !rng.chance(0.5) {
             continue;
         }
         let sectors = data.len().div_ceil(SECTOR);
-        let whole = dice.chance(0.7) || sectors < 2;
-        let kept = if whole { data.len() } else { dice.roll(|rng| rng.gen_range(1..sectors)) * SECTOR };
+        let whole = rng.chance(0.7) || sectors < 2;
+        let kept = if whole { data.len() } else { rng.roll(|rng| rng.gen_range(1..sectors)) * SECTOR };
         Change::Bytes(*at, data[..kept].to_vec()).make(&mut bytes);
     }
     bytes
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn each_crash_leaves_what_it_says() {
-        let dice = Dice::new(1);
+        let rng = SharedRng::new(1);
         let disk = Disk::default();
         let log = disk.file(1);
         log.write(0, &[1; 1024]).unwrap();
@@ -218,9 +218,9 @@ mod tests {
             disk.file(1).read(0, &mut bytes).unwrap();
             bytes
         };
-        assert_eq!(read(&disk.crash(Crash::Process, &dice)), [2; 1024]);
-        assert_eq!(read(&disk.crash(Crash::Power, &dice)), [1; 1024]);
-        let left = (0..100).map(|_| read(&disk.crash(Crash::TornPower, &dice)));
+        assert_eq!(read(&disk.crash(Crash::Process, &rng)), [2; 1024]);
+        assert_eq!(read(&disk.crash(Crash::Power, &rng)), [1; 1024]);
+        let left = (0..100).map(|_| read(&disk.crash(Crash::TornPower, &rng)));
         let sectors: std::collections::BTreeSet<_> = left.map(|bytes| (bytes[0], bytes[1023])).collect();
         assert_eq!(sectors, [(1, 1), (2, 1), (2, 2)].into());
         assert!(log.write(0, &[3]).is_err(), "a process that is gone writes nothing");

@@ -66,9 +66,9 @@ struct Settled {
 
 impl Faults {
     pub fn new(world: &mut World) -> Self {
-        world.size = world.dice.weighted(&[(1, 1), (6, 3), (2, 5)]);
-        let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(|_| world.dice.chance(0.4)).collect();
-        let every_ms = world.dice.within(150..=2500);
+        world.size = world.rng.weighted(&[(1, 1), (6, 3), (2, 5)]);
+        let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(|_| world.rng.chance(0.4)).collect();
+        let every_ms = world.rng.within(150..=2500);
         Self { kinds, every_ms, settled: None }
     }
 
@@ -81,8 +81,8 @@ impl Faults {
     /// Called once per millisecond.
     pub fn act(&mut self, world: &mut World) {
         self.look(world);
-        if world.dice.within(0..=self.every_ms) == 0
-            && let Some(fault) = world.dice.one_of(&self.kinds).copied()
+        if world.rng.within(0..=self.every_ms) == 0
+            && let Some(fault) = world.rng.one_of(&self.kinds).copied()
         {
             self.make(fault, world);
         }
@@ -109,7 +109,7 @@ impl Faults {
 
     fn make(&mut self, fault: Fault, world: &mut World) {
         let running = world.running();
-        let Some(any) = world.dice.one_of(&running).cloned() else { return };
+        let Some(any) = world.rng.one_of(&running).cloned() else { return };
         let leader = world.leader().unwrap_or_else(|| Arc::clone(&any));
         match fault {
             Fault::Kill => self.kill(world, &any),
@@ -117,8 +117,8 @@ impl Faults {
             Fault::LoseDisk => self.lose_disk(world, &any),
             Fault::LoseLeadersDisk => self.lose_disk(world, &leader),
             Fault::Pause => {
-                let name = if world.dice.chance(0.4) { leader } else { any };
-                let lasts = world.dice.within(50..=5000);
+                let name = if world.rng.chance(0.4) { leader } else { any };
+                let lasts = world.rng.within(50..=5000);
                 world.fault(format!("{name} is stopped for {lasts} ms"));
                 let until = world.now_ms + lasts;
                 if let Some(place) = world.places.get_mut(&name) {
@@ -129,18 +129,18 @@ impl Faults {
             Fault::OneWay => one_way(world, &running),
             Fault::BadWeather => bad_weather(world),
             Fault::SlowDisk => {
-                let most = world.dice.weighted(&[(5, 20), (3, 200), (2, 1500)]);
+                let most = world.rng.weighted(&[(5, 20), (3, 200), (2, 1500)]);
                 world.fault(format!("the disk of {any} takes up to {most} ms"));
                 if let Some(place) = world.places.get(&any) {
                     place.disk_pace.store(most, Ordering::Relaxed);
                 }
-                let lasts = world.dice.within(500..=5000);
+                let lasts = world.rng.within(500..=5000);
                 world.at(lasts, Action::Heal);
             }
             Fault::WallClock => {
-                let most = world.dice.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
-                let skew = i64::try_from(world.dice.within(0..=2 * most)).expect("hours")
-                    - i64::try_from(most).expect("hours");
+                let most = world.rng.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
+                let skew =
+                    i64::try_from(world.rng.within(0..=2 * most)).expect("hours") - i64::try_from(most).expect("hours");
                 world.fault(format!("the wall clock of {any} is {skew} ms off"));
                 if let Some(place) = world.places.get_mut(&any) {
                     place.skew_ms = skew;
@@ -149,12 +149,12 @@ impl Faults {
             Fault::Resize => self.resize(world),
             Fault::StopAll => self.stop_all(world, &any),
             Fault::Replicas => {
-                let function = world.dice.one_of(&FUNCTIONS).copied().expect("there are functions");
-                let (replicas, per_pod) = (world.dice.within(0..=3), world.dice.weighted(&[(1, 1), (1, 2), (1, 5)]));
+                let function = world.rng.one_of(&FUNCTIONS).copied().expect("there are functions");
+                let (replicas, per_pod) = (world.rng.within(0..=3), world.rng.weighted(&[(1, 1), (1, 2), (1, 5)]));
                 world.scale(function, replicas, per_pod);
             }
             Fault::ApiServer => {
-                let lasts = world.dice.within(100..=5000);
+                let lasts = world.rng.within(100..=5000);
                 world.fault(format!("the API server does not answer for {lasts} ms"));
                 world.runs.is_away_for(lasts);
             }
@@ -162,7 +162,7 @@ impl Faults {
     }
 
     fn kill(&self, world: &mut World, name: &Arc<str>) {
-        let crash = world.dice.weighted(&[(2, Crash::Process), (1, Crash::Power), (1, Crash::TornPower)]);
+        let crash = world.rng.weighted(&[(2, Crash::Process), (1, Crash::Power), (1, Crash::TornPower)]);
         world.crash(name, crash, false);
         come_back(world, name);
     }
@@ -184,7 +184,7 @@ impl Faults {
             return;
         }
         self.settled = None;
-        let spread_ms = world.dice.weighted(&[(1, 0), (2, 1000), (2, 5000)]);
+        let spread_ms = world.rng.weighted(&[(1, 0), (2, 1000), (2, 5000)]);
         world.stop_all(spread_ms, loses_disk);
     }
 
@@ -195,7 +195,7 @@ impl Faults {
         }
         self.settled = None;
         match world.size {
-            1 | 3 if world.size == 1 || world.dice.chance(0.5) => {
+            1 | 3 if world.size == 1 || world.rng.chance(0.5) => {
                 world.size += 2;
                 world.fault(format!("grows to {}", world.size));
                 for ordinal in world.size - 2..world.size {
@@ -219,20 +219,20 @@ fn come_back(world: &mut World, name: &Arc<str>) {
     // listed does not exist for it: new nodes would bootstrap a cluster of their own, which their rules allow.
     let nodes = world.places.values().filter_map(|place| place.node.as_ref());
     let all_have_logs = nodes.into_iter().all(|node| node.store.role().borrow().voters > 0);
-    if all_have_logs && world.dice.chance(0.5) {
+    if all_have_logs && world.rng.chance(0.5) {
         world.unlist(name);
     }
-    let after = world.dice.within(20..=4000);
+    let after = world.rng.within(20..=4000);
     world.at(after, Action::Start(Arc::clone(name)));
 }
 
 fn partition(world: &mut World, running: &[Arc<str>]) {
-    let side: Vec<_> = running.iter().filter(|_| world.dice.chance(0.5)).cloned().collect();
+    let side: Vec<_> = running.iter().filter(|_| world.rng.chance(0.5)).cloned().collect();
     cut(world, &side, running, true);
 }
 
 fn one_way(world: &mut World, running: &[Arc<str>]) {
-    let Some(one) = world.dice.one_of(running).cloned() else { return };
+    let Some(one) = world.rng.one_of(running).cloned() else { return };
     cut(world, &[one], running, false);
 }
 
@@ -253,21 +253,21 @@ fn cut(world: &mut World, side: &[Arc<str>], running: &[Arc<str>], both_ways: bo
         world.network.cut(from, to);
     }
     world.fault(format!("cut off, both ways: {both_ways}: {side:?}"));
-    let lasts = world.dice.within(100..=6000);
+    let lasts = world.rng.within(100..=6000);
     world.at(lasts, Action::Heal);
 }
 
 fn bad_weather(world: &mut World) {
-    let dice = world.dice.clone();
-    let tail = dice.weighted(&[(2, 50), (2, 400), (1, 3000)]);
+    let rng = world.rng.clone();
+    let tail = rng.weighted(&[(2, 50), (2, 400), (1, 3000)]);
     let weather = Weather {
-        loss: dice.weighted(&[(2, 0.0), (2, 0.02), (1, 0.2)]),
-        duplication: dice.weighted(&[(1, 0.0), (1, 0.05), (1, 0.3)]),
-        delay_ms: (1, dice.weighted(&[(3, 3), (2, 20), (1, 120)])),
+        loss: rng.weighted(&[(2, 0.0), (2, 0.02), (1, 0.2)]),
+        duplication: rng.weighted(&[(1, 0.0), (1, 0.05), (1, 0.3)]),
+        delay_ms: (1, rng.weighted(&[(3, 3), (2, 20), (1, 120)])),
         tail_ms: (1, tail),
     };
     world.network.weather = weather;
     world.fault(format!("{weather:?}"));
-    let lasts = dice.within(500..=6000);
+    let lasts = rng.within(500..=6000);
     world.at(lasts, Action::Heal);
 }

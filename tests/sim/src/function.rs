@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use slimfaas_gateway::proxy::deliver::{Content, Delivered, Deliveries, Delivery};
 use slimfaas_gateway::proxy::enqueue::ELEMENT_ID;
-use slimfaas_gateway::state::queue::element::ElementId;
+use slimfaas_gateway::state::queue::element::RequestId;
 use tokio::task::JoinSet;
 
-use crate::dice::Dice;
 use crate::journal::{Event, Journal};
 use crate::node::body_of;
+use crate::rng::SharedRng;
 
 /// Of all nodes.
 #[derive(Clone)]
 pub struct Functions {
-    pub dice: Dice,
+    pub rng: SharedRng,
     /// At the end: everything succeeds quickly.
     pub are_well: Arc<AtomicBool>,
 }
@@ -33,9 +33,9 @@ enum Answer {
 impl Functions {
     fn answer(&self) -> (Duration, Answer) {
         if self.are_well.load(Ordering::Relaxed) {
-            return (Duration::from_millis(self.dice.within(1..=20)), Answer::Status(200));
+            return (Duration::from_millis(self.rng.within(1..=20)), Answer::Status(200));
         }
-        let took = self.dice.weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
+        let took = self.rng.weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
         let answers = [
             (60, Answer::Status(200)),
             (12, Answer::Status(202)),
@@ -45,7 +45,7 @@ impl Functions {
             (6, Answer::Breaks),
             (5, Answer::IsNotThere),
         ];
-        (Duration::from_millis(self.dice.within(took.0..=took.1)), self.dice.weighted(&answers))
+        (Duration::from_millis(self.rng.within(took.0..=took.1)), self.rng.weighted(&answers))
     }
 }
 
@@ -61,7 +61,7 @@ pub async fn serve(mut deliveries: Deliveries, node: Arc<str>, journal: Journal,
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
     let Delivery { head, body, timeout, report, .. } = delivery;
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let element = ElementId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
+    let element = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
     let number: u64 = head.uri.path().trim_start_matches('/').parse().expect("the workload sets it");
     journal.note(Event::Called {
         node: Arc::clone(&node),
@@ -86,8 +86,8 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
         }
         Answer::IsNotThere => Delivered::Unsent,
     };
-    if delivered == Delivered::Status(202) && functions.dice.chance(0.8) {
-        let (after_ms, succeeded) = (functions.dice.within(1..=1500), functions.dice.chance(0.7));
+    if delivered == Delivered::Status(202) && functions.rng.chance(0.8) {
+        let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
         journal.note(Event::CallsBack { element, after_ms, succeeded });
     }
     journal.note(Event::Answered { node, element, delivered: delivered.clone() });

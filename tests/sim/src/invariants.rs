@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_gateway::state::codec::Codec;
-use slimfaas_gateway::state::queue::element::{Element, ElementId, ElementPhase};
+use slimfaas_gateway::state::queue::element::{QueuedRequest, RequestId, RequestPhase};
 use slimfaas_gateway::state::queue::function::FunctionQueue;
 use slimfaas_gateway::state::tables::{StateTable, TableReader};
 use slimfaas_gateway::store::Role;
@@ -59,12 +59,12 @@ pub struct Applied {
 
 pub struct Whole {
     pub sum: u32,
-    pub elements: BTreeMap<ElementId, Element>,
+    pub elements: BTreeMap<RequestId, QueuedRequest>,
 }
 
 impl Whole {
-    pub fn dead(&self, element: ElementId) -> bool {
-        self.elements.get(&element).is_some_and(|element| matches!(element.phase, ElementPhase::Dead { .. }))
+    pub fn dead(&self, element: RequestId) -> bool {
+        self.elements.get(&element).is_some_and(|element| matches!(element.phase, RequestPhase::Dead { .. }))
     }
 }
 
@@ -163,7 +163,7 @@ fn whole(state: &impl TableReader) -> Result<Whole, String> {
     for row in state.scan(StateTable::Elements, &[]) {
         let (key, value) = row.map_err(|error| error.to_string())?;
         let id = <[u8; 16]>::try_from(&key[..]).map_err(|error| error.to_string())?;
-        elements.insert(ElementId(id), Element::from_row(value).map_err(|error| error.0.to_owned())?);
+        elements.insert(RequestId(id), QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?);
     }
     Ok(Whole { sum: logs::sum(state)?, elements })
 }

@@ -13,11 +13,11 @@ use slimfaas_gateway::config::jobs::configured;
 use slimfaas_gateway::model::function::FunctionId;
 use slimfaas_gateway::model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_gateway::model::spec::Dependency;
-use slimfaas_gateway::state::queue::element::ElementId;
+use slimfaas_gateway::state::queue::element::RequestId;
 use tokio::sync::watch;
 
-use crate::dice::Dice;
 use crate::journal::{Event, Journal};
+use crate::rng::SharedRng;
 use crate::run::Planted;
 use crate::workload::id;
 
@@ -31,10 +31,10 @@ pub const SLOTS: u32 = 2;
 pub struct Runs(Arc<Mutex<State>>);
 
 struct State {
-    dice: Dice,
+    rng: SharedRng,
     journal: Journal,
     now_ms: u64,
-    runs: BTreeMap<ElementId, Run>,
+    runs: BTreeMap<RequestId, Run>,
     /// All runs so far.
     created: u64,
     has_changed: bool,
@@ -77,10 +77,10 @@ enum Fate {
 }
 
 impl Runs {
-    pub fn new(dice: &Dice, journal: &Journal, planted: Option<Planted>) -> Self {
+    pub fn new(rng: &SharedRng, journal: &Journal, planted: Option<Planted>) -> Self {
         Self(Arc::new(Mutex::new(State {
-            lacks_images: dice.chance(0.3),
-            dice: dice.clone(),
+            lacks_images: rng.chance(0.3),
+            rng: rng.clone(),
             journal: journal.clone(),
             now_ms: 0,
             runs: BTreeMap::new(),
@@ -97,7 +97,7 @@ impl Runs {
         let mut state = self.state();
         state.now_ms = now_ms;
         let due = |run: &Run| run.at_ms <= now_ms && run.next != Next::Nothing;
-        let due: Vec<ElementId> = state.runs.iter().filter(|(_, run)| due(run)).map(|(id, _)| *id).collect();
+        let due: Vec<RequestId> = state.runs.iter().filter(|(_, run)| due(run)).map(|(id, _)| *id).collect();
         for id in due {
             state.go_on(id);
         }
@@ -130,10 +130,10 @@ impl Runs {
     async fn fate(&self) -> Fate {
         let (takes_ms, fate) = {
             let state = self.state();
-            let takes = state.dice.weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
+            let takes = state.rng.weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
             (
-                state.dice.within(takes.0..=takes.1),
-                state.dice.weighted(&[(80, Fate::Done), (8, Fate::Unheard), (10, Fate::Away), (2, Fate::Refused)]),
+                state.rng.within(takes.0..=takes.1),
+                state.rng.weighted(&[(80, Fate::Done), (8, Fate::Unheard), (10, Fate::Away), (2, Fate::Refused)]),
             )
         };
         tokio::time::sleep(Duration::from_millis(takes_ms)).await;
@@ -156,15 +156,15 @@ impl State {
         let (queued_ms, started_ms, ttl_ms) = (run.queued_ms, run.started_ms, u64::from(run.spec.ttl_seconds) * 1000);
         let held = Some(self.created.to_string().into());
         let seen = SeenRun { job, state: RunState::Pending, queued_ms, started_ms, ttl_ms, is_leaving: false, held };
-        let next = if !self.is_well && self.dice.chance(0.02) { Next::Vanishes } else { Next::Nothing };
-        let at_ms = self.now_ms + self.dice.within(1..=100);
+        let next = if !self.is_well && self.rng.chance(0.02) { Next::Vanishes } else { Next::Nothing };
+        let at_ms = self.now_ms + self.rng.within(1..=100);
         self.runs.insert(id, Run { seen, next, at_ms });
         self.has_changed = true;
     }
 
-    fn let_go(&mut self, id: ElementId, held: &str) -> Result<(), JobError> {
-        let (now_ms, dice) = (self.now_ms, self.dice.clone());
-        let lacks_image = self.lacks_images && !self.is_well && dice.chance(0.3);
+    fn let_go(&mut self, id: RequestId, held: &str) -> Result<(), JobError> {
+        let (now_ms, rng) = (self.now_ms, self.rng.clone());
+        let lacks_image = self.lacks_images && !self.is_well && rng.chance(0.3);
         let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
         if run.seen.held.as_deref() != Some(held) {
             return Err(JobError::Unavailable("another one is held".to_owned()));
@@ -174,8 +174,7 @@ impl State {
         if run.seen.is_leaving {
             return Ok(());
         }
-        (run.next, run.at_ms) =
-            (if lacks_image { Next::LacksImage } else { Next::Runs }, now_ms + dice.within(1..=100));
+        (run.next, run.at_ms) = (if lacks_image { Next::LacksImage } else { Next::Runs }, now_ms + rng.within(1..=100));
         let is_active = |run: &&Run| run.seen.held.is_none() && !run.seen.state.is_over();
         let active = self.runs.values().filter(is_active).count() as u64;
         let most = u64::from(SLOTS) * if self.lacks_images { 2 } else { 1 };
@@ -183,10 +182,10 @@ impl State {
         Ok(())
     }
 
-    fn go_on(&mut self, id: ElementId) {
+    fn go_on(&mut self, id: RequestId) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         self.has_changed = true;
-        let after = |range: (u64, u64)| self.now_ms + self.dice.within(range.0..=range.1);
+        let after = |range: (u64, u64)| self.now_ms + self.rng.within(range.0..=range.1);
         match run.next {
             Next::LacksImage => {
                 run.seen.state = RunState::ImagePullBackOff;
@@ -194,11 +193,11 @@ impl State {
             }
             Next::Runs => {
                 run.seen.state = RunState::Running;
-                let next = if !self.is_well && self.dice.chance(0.05) { Next::Vanishes } else { Next::Ends };
+                let next = if !self.is_well && self.rng.chance(0.05) { Next::Vanishes } else { Next::Ends };
                 (run.next, run.at_ms) = (next, after((10, 1500)));
             }
             Next::Ends => {
-                let fails = !self.is_well && self.dice.chance(0.2);
+                let fails = !self.is_well && self.rng.chance(0.2);
                 run.seen.state = if fails { RunState::Failed("exit code 3".to_owned()) } else { RunState::Succeeded };
                 run.next = Next::Nothing;
             }
@@ -211,11 +210,11 @@ impl State {
         }
     }
 
-    fn remove(&mut self, id: ElementId) -> Result<(), JobError> {
+    fn remove(&mut self, id: RequestId) -> Result<(), JobError> {
         let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
         if !run.seen.is_leaving {
             run.seen.is_leaving = true;
-            (run.next, run.at_ms) = (Next::IsGone, self.now_ms + self.dice.within(1..=500));
+            (run.next, run.at_ms) = (Next::IsGone, self.now_ms + self.rng.within(1..=500));
             self.has_changed = true;
         }
         Ok(())

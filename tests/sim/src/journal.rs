@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use slimfaas_gateway::proxy::deliver::Delivered;
 use slimfaas_gateway::state::queue::command::{Assignment, Reply};
-use slimfaas_gateway::state::queue::element::ElementId;
+use slimfaas_gateway::state::queue::element::RequestId;
 use slimfaas_gateway::store::StoreError;
 
 #[derive(Clone, Debug)]
@@ -12,19 +12,19 @@ pub enum Event {
     /// A node's process got a delivery.
     Assigned { node: Arc<str>, assignment: Assignment },
     /// A function was called.
-    Called { node: Arc<str>, element: ElementId, try_number: u32, is_last_try: bool, body_is_right: bool },
+    Called { node: Arc<str>, element: RequestId, try_number: u32, is_last_try: bool, body_is_right: bool },
     /// The function has answered, or the connection was closed.
-    Answered { node: Arc<str>, element: ElementId, delivered: Delivered },
+    Answered { node: Arc<str>, element: RequestId, delivered: Delivered },
     /// After a 202, the function will call back at this time.
-    CallsBack { element: ElementId, after_ms: u64, succeeded: bool },
+    CallsBack { element: RequestId, after_ms: u64, succeeded: bool },
     /// A proposal has its reply.
     Replied { node: Arc<str>, operation: u64, reply: Result<Reply, StoreError> },
     /// The cluster has a new run: how many are unfinished now, and how many may be.
-    RunStarted { run: ElementId, active: u64, most: u64 },
+    RunStarted { run: RequestId, active: u64, most: u64 },
     /// The cluster rejected a run.
-    RunRefused { run: ElementId },
+    RunRefused { run: RequestId },
     /// A run was removed from the cluster.
-    RunGone { run: ElementId, by_others: bool },
+    RunGone { run: RequestId, by_others: bool },
     /// A node's process ended by itself.
     Ended { node: Arc<str> },
     /// An action of the scenario.

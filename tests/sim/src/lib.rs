@@ -7,7 +7,6 @@
 //! The same seed gives the same trace. This needs `--cfg tokio_unstable`, which `cargo xtask sim` sets: without it
 //! tokio's `select!` cannot be seeded.
 
-pub mod dice;
 pub mod disk;
 pub mod faults;
 pub mod function;
@@ -18,6 +17,7 @@ pub mod limits;
 pub mod network;
 pub mod node;
 pub mod oracle;
+pub mod rng;
 pub mod run;
 pub mod scaling;
 pub mod trace;

@@ -1,7 +1,7 @@
 //! Limits on parallel calls over several gateways, on a simulated network: packets are delayed and lost, gateways are cut off,
-//! killed, removed and added. The tables, slots and `lending` are the production code.
+//! killed, removed and added. The tables, slots and `concurrency_limit` are the production code.
 //!
-//! Nothing in `lending` depends on a clock, so a gateway that stands still is one whose packets take long.
+//! Nothing in `concurrency_limit` depends on a clock, so a gateway that stands still is one whose packets take long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use slimfaas_gateway::clock::Tick;
+use slimfaas_gateway::concurrency_limit::{Asked, ConcurrencyLimiter, Exchanges};
 use slimfaas_gateway::drain;
-use slimfaas_gateway::lending::{Asked, Exchanges, Lending};
 use slimfaas_gateway::model::address::Address;
 use slimfaas_gateway::model::function::{FunctionId, WorkloadKind};
 use slimfaas_gateway::model::peer::Peer;
@@ -25,8 +25,8 @@ use slimfaas_gateway::table::{FunctionReport, Table};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::dice::Dice;
 use crate::node::runtime;
+use crate::rng::SharedRng;
 
 const GATEWAYS: usize = 3;
 const FAULTS: usize = 8;
@@ -79,7 +79,7 @@ impl Function {
 }
 
 struct World {
-    dice: Dice,
+    rng: SharedRng,
     services: Mutex<BTreeMap<Arc<str>, Arc<dyn PeerService>>>,
     /// Cut off from all others.
     cut: Mutex<BTreeSet<Arc<str>>>,
@@ -98,14 +98,14 @@ fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 impl World {
     /// Lets up to so many milliseconds pass.
     async fn pass(&self, millis: u64) {
-        tokio::time::sleep(Duration::from_micros(self.dice.within(1..=millis * 1000))).await;
+        tokio::time::sleep(Duration::from_micros(self.rng.within(1..=millis * 1000))).await;
     }
 
     /// Takes the time of one packet. False: it is lost.
     async fn carry(&self, from: &str, to: &str) -> bool {
-        self.pass(if self.dice.chance(0.02) { 300 } else { 1 }).await;
+        self.pass(if self.rng.chance(0.02) { 300 } else { 1 }).await;
         let is_cut = lock(&self.cut).iter().any(|cut| (**cut == *from) != (**cut == *to));
-        !is_cut && self.dice.within(0..=99) >= self.lost.load(Ordering::Relaxed)
+        !is_cut && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
     }
 
     fn begin(self: &Arc<Self>, of: &str, limit: Option<u32>) -> InFlight {
@@ -172,14 +172,15 @@ impl Gateway {
     fn start(world: &Arc<World>, number: usize, membership: &watch::Sender<Arc<[Peer]>>) -> Self {
         let (name, table) = (name(number), Table::new("default"));
         FUNCTIONS.iter().for_each(|function| table.put(function.report()));
-        let lending = Lending::new(Arc::clone(&table), &name, Port(Arc::clone(world), Arc::clone(&name)));
-        lock(&world.services).insert(Arc::clone(&name), lending.service());
+        let concurrency_limit =
+            ConcurrencyLimiter::new(Arc::clone(&table), &name, Port(Arc::clone(world), Arc::clone(&name)));
+        lock(&world.services).insert(Arc::clone(&name), concurrency_limit.service());
         let (drain, watch) = drain::channel();
         let (mut lends, mut callers) = (JoinSet::new(), JoinSet::new());
         let membership = membership.subscribe();
         lends.spawn(async move {
             let listed = watch::Sender::new(true);
-            lending.run(membership, listed.subscribe(), watch).await;
+            concurrency_limit.run(membership, listed.subscribe(), watch).await;
         });
         for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
             callers.spawn(call(Arc::clone(world), Arc::clone(&table), function, number));
@@ -216,13 +217,13 @@ fn members(gateways: impl IntoIterator<Item = usize>) -> Arc<[Peer]> {
 
 /// Disturbs three gateways under load, then checks that the limits held and are used, and that every gateway serves.
 pub fn run(seed: u64) -> Result<()> {
-    let dice = Dice::new(seed);
-    runtime(&dice).block_on(simulate(dice))
+    let rng = SharedRng::new(seed);
+    runtime(&rng).block_on(simulate(rng))
 }
 
-async fn simulate(dice: Dice) -> Result<()> {
+async fn simulate(rng: SharedRng) -> Result<()> {
     let world = Arc::new(World {
-        dice,
+        rng,
         services: Mutex::default(),
         cut: Mutex::default(),
         lost: AtomicU64::new(0),
@@ -235,9 +236,9 @@ async fn simulate(dice: Dice) -> Result<()> {
     let mut gateways: Vec<_> = (0..GATEWAYS).map(start).collect();
     for _ in 0..FAULTS {
         world.pass(500).await;
-        let victim = usize::try_from(world.dice.within(0..=GATEWAYS as u64 - 1))?;
-        match world.dice.within(0..=3) {
-            0 => world.lost.store(world.dice.within(0..=20), Ordering::Relaxed),
+        let victim = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
+        match world.rng.within(0..=3) {
+            0 => world.lost.store(world.rng.within(0..=20), Ordering::Relaxed),
             1 => drop(lock(&world.cut).insert(name(victim))),
             2 => {
                 gateways[victim] = None;

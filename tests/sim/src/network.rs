@@ -14,7 +14,7 @@ use bytes::Bytes;
 use slimfaas_gateway::store::transport::{Calling, Lane, Transport, TransportError};
 use tokio::sync::oneshot;
 
-use crate::dice::Dice;
+use crate::rng::SharedRng;
 
 #[derive(Clone, Debug)]
 pub struct Packet {
@@ -104,7 +104,7 @@ impl Weather {
 
 /// Carries packets between addresses.
 pub struct Network {
-    dice: Dice,
+    rng: SharedRng,
     pub weather: Weather,
     /// By the millisecond of their arrival, in random order.
     travelling: BTreeMap<(u64, u64, u64), Packet>,
@@ -120,9 +120,9 @@ const APPEND: u8 = 1;
 const APPENDED: [u8; 2] = [0, 0];
 
 impl Network {
-    pub fn new(dice: Dice) -> Self {
+    pub fn new(rng: SharedRng) -> Self {
         let (travelling, cut) = (BTreeMap::new(), BTreeSet::new());
-        Self { dice, weather: Weather::FAIR, travelling, sent: 0, cut, invents_answers: false }
+        Self { rng, weather: Weather::FAIR, travelling, sent: 0, cut, invents_answers: false }
     }
 
     pub fn cut(&mut self, from: SocketAddr, to: SocketAddr) {
@@ -134,10 +134,10 @@ impl Network {
     }
 
     pub fn send(&mut self, now_ms: u64, packet: Packet) {
-        let copies = 1 + u64::from(self.dice.chance(self.weather.duplication));
+        let copies = 1 + u64::from(self.rng.chance(self.weather.duplication));
         for _ in 0..copies {
             let mut packet = packet.clone();
-            if self.dice.chance(self.weather.loss) {
+            if self.rng.chance(self.weather.loss) {
                 match &packet.content {
                     Content::Call(call) if self.invents_answers && call.first() == Some(&APPEND) => {
                         let content = Content::Answer(Bytes::from_static(&APPENDED));
@@ -146,10 +146,10 @@ impl Network {
                     _ => continue,
                 }
             }
-            let (least, most) = if self.dice.chance(0.05) { self.weather.tail_ms } else { self.weather.delay_ms };
-            let due = now_ms + self.dice.within(least..=most);
+            let (least, most) = if self.rng.chance(0.05) { self.weather.tail_ms } else { self.weather.delay_ms };
+            let due = now_ms + self.rng.within(least..=most);
             self.sent += 1;
-            let order = self.dice.within(0..=u64::MAX);
+            let order = self.rng.within(0..=u64::MAX);
             self.travelling.insert((due, order, self.sent), packet);
         }
     }

@@ -29,12 +29,12 @@ use slimfaas_gateway::table::view::Function;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::dice::Dice;
 use crate::disk::{Crash, Disk};
 use crate::function::{self, Functions};
 use crate::jobs::{Runner, Runs};
 use crate::journal::{Event, Journal};
 use crate::network::{Calls, Content, Outbox, Packet, Port};
+use crate::rng::SharedRng;
 
 /// As in production: how long an empty list of peers may still be incomplete.
 const BOOTSTRAP_AFTER: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ pub struct Parts {
     pub disk: Disk,
     pub peers: Vec<Peer>,
     pub desired: DesiredNodes,
-    pub dice: Dice,
+    pub rng: SharedRng,
     pub journal: Journal,
     pub functions: Functions,
     pub runs: Runs,
@@ -95,7 +95,7 @@ impl Node {
             disk,
             peers,
             desired,
-            dice,
+            rng,
             journal,
             functions,
             runs,
@@ -104,17 +104,17 @@ impl Node {
             skew_ms,
             repeats_effects,
         } = parts;
-        let runtime = runtime(&dice);
+        let runtime = runtime(&rng);
         let (peers, desired) = (watch::Sender::new(peers.into()), watch::Sender::new(desired));
         let (outbox, calls) = (Outbox::default(), Arc::<Mutex<Calls>>::default());
         let port = Port { at, outbox: Arc::clone(&outbox), calls: Arc::clone(&calls) };
         let pace = move || {
             let most = disk_pace.load(Ordering::Relaxed);
-            Duration::from_millis(dice.within(most / 2..=most))
+            Duration::from_millis(rng.within(most / 2..=most))
         };
         let options = StoreOptions {
             name: Arc::clone(&name),
-            folder: std::path::PathBuf::new(),
+            dir: std::path::PathBuf::new(),
             backend: Some(disk.backend()),
             writer: DiskWriter::Task(Arc::new(pace)),
             transport: Arc::new(port),
@@ -215,8 +215,8 @@ impl Node {
     }
 
     /// Kills the process, and returns its disk.
-    pub fn crash(self, crash: Crash, dice: &Dice) -> Disk {
-        let disk = self.disk.crash(crash, dice);
+    pub fn crash(self, crash: Crash, rng: &SharedRng) -> Disk {
+        let disk = self.disk.crash(crash, rng);
         drop(self.runtime);
         disk
     }
@@ -235,14 +235,14 @@ fn show_wall_clock((began, began_ms): (Instant, u64), skew_ms: i64) {
     clock::simulate_utc(at, wall_clock_origin() + TimeDelta::milliseconds(began_ms + skew_ms) + since);
 }
 
-pub(crate) fn runtime(dice: &Dice) -> Runtime {
+pub(crate) fn runtime(rng: &SharedRng) -> Runtime {
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     // Makes `select!` depend on the seed.
     #[cfg(tokio_unstable)]
-    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&dice.within(0..=u64::MAX).to_be_bytes()));
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&rng.within(0..=u64::MAX).to_be_bytes()));
     #[cfg(not(tokio_unstable))]
-    let _ = dice;
+    let _ = rng;
     builder.build().expect("a runtime without I/O needs nothing of the system")
 }
 
@@ -296,21 +296,21 @@ impl Process {
         jobs::worker::JobsWorker::new(handle, table, cluster, Arc::new(NeverSleeps))
     }
 
-    /// No simulated body is large enough for a file, so the folder is removed at once.
+    /// No simulated body is large enough for a file, so the directory is removed at once.
     fn bodies(&self) -> Bodies {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("slimfaas-sim-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let folder = std::env::temp_dir().join(name);
+        let dir = std::env::temp_dir().join(name);
         let options = BodiesOptions {
             name: Arc::clone(&self.name),
-            folder: folder.clone(),
+            dir: dir.clone(),
             reserve: 0,
             store: self.store.clone(),
             client: None,
             peers: watch::Sender::new(Arc::from([])).subscribe(),
         };
-        let bodies = Bodies::open(options).expect("a folder can be made for temporary files").0;
-        std::fs::remove_dir(folder).expect("it is empty");
+        let bodies = Bodies::open(options).expect("a directory can be made for temporary files").0;
+        std::fs::remove_dir(dir).expect("it is empty");
         bodies
     }
 

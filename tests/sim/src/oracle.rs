@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use slimfaas_gateway::proxy::deliver::Delivered;
 use slimfaas_gateway::state::queue::command::Reply;
-use slimfaas_gateway::state::queue::element::{ElementId, PeerRun};
+use slimfaas_gateway::state::queue::element::{PeerRun, RequestId};
 use slimfaas_gateway::store::StoreError;
 
 use crate::journal::Event;
@@ -45,8 +45,8 @@ pub struct RunLife {
 
 #[derive(Default)]
 pub struct Oracle {
-    pub lives: BTreeMap<ElementId, Life>,
-    pub runs: BTreeMap<ElementId, RunLife>,
+    pub lives: BTreeMap<RequestId, Life>,
+    pub runs: BTreeMap<RequestId, RunLife>,
     /// Proposals without a reply, with their node.
     pub pending: BTreeMap<u64, (Arc<str>, Operation)>,
     /// Replies by kind, for people.
@@ -140,14 +140,14 @@ impl Oracle {
         });
     }
 
-    fn life(&mut self, element: ElementId, change: impl FnOnce(&mut Life)) {
+    fn life(&mut self, element: RequestId, change: impl FnOnce(&mut Life)) {
         if let Some(life) = self.lives.get_mut(&element) {
             change(life);
         }
     }
 
     /// Whether a proposal to store it has no reply yet.
-    pub fn is_pending(&self, element: ElementId) -> bool {
+    pub fn is_pending(&self, element: RequestId) -> bool {
         let enqueues = |operation: &Operation| matches!(operation.what, What::Enqueue { .. });
         self.pending.values().any(|(_, operation)| operation.element == element && enqueues(operation))
     }
@@ -165,6 +165,6 @@ fn name_of(reply: &Result<Reply, StoreError>) -> &'static str {
         Err(StoreError::Unknown) => "unknown",
         Err(StoreError::Stopped) => "stopped",
         Err(StoreError::TooLarge) => "too large",
-        Err(StoreError::Unopened(_) | StoreError::Damaged(_)) => "unopened",
+        Err(StoreError::Unopened(_) | StoreError::Corrupt(_)) => "unopened",
     }
 }

@@ -9,7 +9,7 @@ pub use crate::trace::Fingerprint;
 use crate::trace::Trace;
 use crate::workload::{FUNCTIONS, id};
 use crate::world::{Action, World, name_of};
-use slimfaas_gateway::state::queue::command::{Command, ElementLimits};
+use slimfaas_gateway::state::queue::command::{Command, QueueQuota};
 
 /// For the first leader. A node that waits for absent peers takes half a minute.
 const FOUNDED_MS: u64 = 60_000;
@@ -77,7 +77,7 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         Some(scenario) => Faults::of(&mut world, &scenario),
         None => Faults::new(&mut world),
     };
-    let steps = if options.steps > 0 { options.steps } else { world.dice.within(3000..=15_000) };
+    let steps = if options.steps > 0 { options.steps } else { world.rng.within(3000..=15_000) };
     let violation = history(&mut world, &mut faults, steps).err();
     let lives = world.oracle.lives.values();
     let figures = Figures {
@@ -92,11 +92,11 @@ pub fn run(seed: u64, options: Options) -> Outcome {
 
 fn history(world: &mut World, faults: &mut Faults, steps: u64) -> Result<(), Violation> {
     for ordinal in 0..world.size {
-        let after = world.dice.within(1..=1000);
+        let after = world.rng.within(1..=1000);
         world.at(after, Action::Start(name_of(ordinal)));
     }
     until(world, FOUNDED_MS, "a cluster", World::is_whole)?;
-    world.workload.rate = world.dice.weighted(&[(1, 5.0), (3, 20.0), (1, 80.0)]);
+    world.workload.rate = world.rng.weighted(&[(1, 5.0), (3, 20.0), (1, 80.0)]);
     for _ in 0..steps {
         faults.act(world);
         world.step()?;
@@ -108,7 +108,7 @@ fn history(world: &mut World, faults: &mut Faults, steps: u64) -> Result<(), Vio
         world.scale(function, 1, 10);
         world.insist(Command::Pause { function: id(function), paused: false });
     }
-    world.insist(Command::Limits(ElementLimits::default()));
+    world.insist(Command::Limits(QueueQuota::default()));
     until(world, DRAINED_MS, "empty queues", World::is_quiet)?;
     // Applied entries are readable a moment later.
     for _ in 0..100 {

@@ -9,15 +9,15 @@ use slimfaas_gateway::model::address::Address;
 use slimfaas_gateway::model::function::{FunctionId, WorkloadKind};
 use slimfaas_gateway::model::spec::{FunctionSpec, ParallelLimits};
 use slimfaas_gateway::state::jobs::command::{JobCommand, NewRun};
-use slimfaas_gateway::state::queue::command::{Command, ElementLimits, Enqueue};
-use slimfaas_gateway::state::queue::element::{ElementId, Policy, RequestLocation};
-use slimfaas_gateway::state::queue::request::{ElementBody, StoredHead};
+use slimfaas_gateway::state::queue::command::{Command, Enqueue, QueueQuota};
+use slimfaas_gateway::state::queue::element::{Policy, RequestId, RequestLocation};
+use slimfaas_gateway::state::queue::request::{QueuedBody, StoredHead};
 use slimfaas_gateway::table::FunctionReport;
 use slimfaas_gateway::table::view::{Pod, PodState};
 
-use crate::dice::Dice;
 use crate::jobs::JOB;
 use crate::node::body_of;
+use crate::rng::SharedRng;
 
 /// The last function's elements are deleted in bulk now and then.
 pub const FUNCTIONS: [&str; 3] = ["a", "b", "scratch"];
@@ -46,7 +46,7 @@ pub enum What {
 
 #[derive(Clone, Debug)]
 pub struct Operation {
-    pub element: ElementId,
+    pub element: RequestId,
     pub what: What,
     pub command: Command,
     pub timeout: Duration,
@@ -54,19 +54,19 @@ pub struct Operation {
 
 /// Generates operations.
 pub struct Workload {
-    dice: Dice,
+    rng: SharedRng,
     /// Operations per second.
     pub rate: f64,
     count: u64,
     /// Recent elements, for further operations.
     recent: Vec<Operation>,
-    recent_runs: Vec<ElementId>,
+    recent_runs: Vec<RequestId>,
 }
 
 /// The number of recent elements that are remembered.
 const RECENT: usize = 64;
 
-const NO_ELEMENT: ElementId = ElementId([0; 16]);
+const NO_ELEMENT: RequestId = RequestId([0; 16]);
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -83,16 +83,16 @@ enum Kind {
 }
 
 impl Workload {
-    pub fn new(dice: Dice) -> Self {
-        Self { dice, rate: 0.0, count: 0, recent: Vec::new(), recent_runs: Vec::new() }
+    pub fn new(rng: SharedRng) -> Self {
+        Self { rng, rate: 0.0, count: 0, recent: Vec::new(), recent_runs: Vec::new() }
     }
 
     /// The operation of this millisecond, if any.
     pub fn next_operation(&mut self) -> Option<Operation> {
-        if !self.dice.chance(self.rate / 1000.0) {
+        if !self.rng.chance(self.rate / 1000.0) {
             return None;
         }
-        let kind = self.dice.weighted(&[
+        let kind = self.rng.weighted(&[
             (80, Kind::New),
             (5, Kind::Again),
             (3, Kind::Delete),
@@ -106,26 +106,26 @@ impl Workload {
         ]);
         let operation = match kind {
             Kind::New => self.enqueue(),
-            Kind::Again => self.dice.one_of(&self.recent).cloned()?,
+            Kind::Again => self.rng.one_of(&self.recent).cloned()?,
             Kind::Delete => {
-                let element = self.dice.one_of(&self.recent)?.element;
+                let element = self.rng.one_of(&self.recent)?.element;
                 self.about(element, What::Delete, Command::Delete(element))
             }
             Kind::Replay => {
-                let element = self.dice.one_of(&self.recent)?.element;
+                let element = self.rng.one_of(&self.recent)?.element;
                 self.about(element, What::Replay, Command::Replay(element))
             }
             Kind::ReplayAll => self.other(Command::ReplayAll { function: id("scratch"), max: 10 }),
-            Kind::Pause => self.other(Command::Pause { function: self.function(), paused: self.dice.chance(0.5) }),
-            Kind::Bulk if self.dice.chance(0.5) => self.other(Command::Purge { function: id("scratch"), max: 5 }),
+            Kind::Pause => self.other(Command::Pause { function: self.function(), paused: self.rng.chance(0.5) }),
+            Kind::Bulk if self.rng.chance(0.5) => self.other(Command::Purge { function: id("scratch"), max: 5 }),
             Kind::Bulk => self.other(Command::DeleteDead { function: id("scratch"), max: 5 }),
             Kind::Limits => {
-                let function_elements = if self.dice.chance(0.5) { 20 } else { 1000 };
-                self.other(Command::Limits(ElementLimits { function_elements, ..ElementLimits::default() }))
+                let function_elements = if self.rng.chance(0.5) { 20 } else { 1000 };
+                self.other(Command::Limits(QueueQuota { function_elements, ..QueueQuota::default() }))
             }
             Kind::Run => self.run(),
             Kind::DeleteRun => {
-                let run = *self.dice.one_of(&self.recent_runs)?;
+                let run = *self.rng.one_of(&self.recent_runs)?;
                 self.about(run, What::DeleteRun, Command::Job(JobCommand::Delete { id: run }))
             }
         };
@@ -134,10 +134,10 @@ impl Workload {
 
     /// A caller without a successful reply may repeat its request.
     pub fn asks_again(&self) -> bool {
-        self.dice.chance(0.5)
+        self.rng.chance(0.5)
     }
 
-    pub fn callback(&self, element: ElementId, succeeded: bool) -> Operation {
+    pub fn callback(&self, element: RequestId, succeeded: bool) -> Operation {
         self.about(element, What::Callback { succeeded }, Command::Callback { element, succeeded })
     }
 
@@ -152,16 +152,16 @@ impl Workload {
     fn enqueue(&mut self) -> Operation {
         self.count += 1;
         let number = self.count;
-        let entropy = self.dice.roll(|rng| rng.r#gen());
-        let element = ElementId::new(number, entropy);
+        let entropy = self.rng.roll(|rng| rng.r#gen());
+        let element = RequestId::new(number, entropy);
         let function = self.function();
-        let retries = self.dice.weighted(&[(2, 0), (4, 1), (4, 3)]);
+        let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
-            timeout_ms: self.dice.within(300..=2000),
-            retry_delays_ms: (0..retries).map(|_| self.dice.within(0..=400)).collect(),
+            timeout_ms: self.rng.within(300..=2000),
+            retry_delays_ms: (0..retries).map(|_| self.rng.within(0..=400)).collect(),
             retry_statuses: vec![500],
         };
-        let body = ElementBody::Inline(body_of(number));
+        let body = QueuedBody::Inline(body_of(number));
         let request = StoredHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
         let deletable = &*function.name == "scratch";
         let enqueue =
@@ -177,7 +177,7 @@ impl Workload {
 
     fn run(&mut self) -> Operation {
         self.count += 1;
-        let id = ElementId::new(self.count, self.dice.roll(|rng| rng.r#gen()));
+        let id = RequestId::new(self.count, self.rng.roll(|rng| rng.r#gen()));
         if self.recent_runs.len() == RECENT {
             self.recent_runs.remove(0);
         }
@@ -188,13 +188,13 @@ impl Workload {
         self.about(id, What::Run, Command::Job(JobCommand::Run(run)))
     }
 
-    fn about(&self, element: ElementId, what: What, command: Command) -> Operation {
-        let timeout = Duration::from_millis(self.dice.within(500..=10_000));
+    fn about(&self, element: RequestId, what: What, command: Command) -> Operation {
+        let timeout = Duration::from_millis(self.rng.within(500..=10_000));
         Operation { element, what, command, timeout }
     }
 
     fn function(&self) -> FunctionId {
-        id(self.dice.weighted(&[(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])]))
+        id(self.rng.weighted(&[(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])]))
     }
 }
 

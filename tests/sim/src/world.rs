@@ -11,7 +11,6 @@ use slimfaas_gateway::model::peer::{DesiredNodes, Peer};
 use slimfaas_gateway::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_gateway::store::Entropy;
 
-use crate::dice::Dice;
 use crate::disk::{Crash, Disk};
 use crate::function::Functions;
 use crate::invariants::{Violation, Watch};
@@ -20,6 +19,7 @@ use crate::journal::{Event, Journal};
 use crate::network::{Content, Network, Packet};
 use crate::node::{Node, Parts};
 use crate::oracle::Oracle;
+use crate::rng::SharedRng;
 use crate::run::Planted;
 use crate::trace::Trace;
 use crate::workload::{self, FUNCTIONS, Operation, What, Workload};
@@ -73,7 +73,7 @@ pub struct World {
     pub now_ms: u64,
     /// The desired number of nodes.
     pub size: usize,
-    pub dice: Dice,
+    pub rng: SharedRng,
     pub network: Network,
     pub places: BTreeMap<Arc<str>, Place>,
     pub workload: Workload,
@@ -102,22 +102,22 @@ pub fn name_of(ordinal: usize) -> Arc<str> {
 
 impl World {
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
-        let dice = Dice::new(seed);
-        Entropy::seed(dice.within(0..=u64::MAX));
-        let functions = Functions { dice: dice.clone(), are_well: Arc::new(AtomicBool::new(false)) };
+        let rng = SharedRng::new(seed);
+        Entropy::seed(rng.within(0..=u64::MAX));
+        let functions = Functions { rng: rng.clone(), are_well: Arc::new(AtomicBool::new(false)) };
         let journal = Journal::default();
-        let mut network = Network::new(dice.clone());
+        let mut network = Network::new(rng.clone());
         network.invents_answers = planted == Some(Planted::InventedAnswers);
         Self {
             now_ms: 1,
             size: 0,
             network,
             places: BTreeMap::new(),
-            workload: Workload::new(dice.clone()),
+            workload: Workload::new(rng.clone()),
             oracle: Oracle::default(),
             trace,
             functions,
-            runs: Runs::new(&dice, &journal, planted),
+            runs: Runs::new(&rng, &journal, planted),
             journal,
             watch: Watch::default(),
             later: BTreeMap::new(),
@@ -129,7 +129,7 @@ impl World {
             next_port: 1,
             planted,
             unopened: None,
-            dice,
+            rng,
         }
     }
 
@@ -240,7 +240,7 @@ impl World {
             disk: place.disk.clone(),
             peers: self.listed.values().cloned().collect(),
             desired: DesiredNodes::named((0..self.size).map(name_of)),
-            dice: self.dice.clone(),
+            rng: self.rng.clone(),
             journal: self.journal.clone(),
             functions: self.functions.clone(),
             runs: self.runs.clone(),
@@ -271,7 +271,7 @@ impl World {
     pub fn crash(&mut self, name: &str, crash: Crash, loses_disk: bool) {
         let Some(place) = self.places.get_mut(name) else { return };
         let Some(node) = place.node.take() else { return };
-        place.disk = node.crash(crash, &self.dice);
+        place.disk = node.crash(crash, &self.rng);
         if loses_disk {
             place.disk = Place::new(self.planted).disk;
         } else if self.planted == Some(Planted::OldDisks) {
@@ -301,7 +301,7 @@ impl World {
         self.fault(format!("all are stopped within {spread_ms} ms, and {loses_disk} loses its disk"));
         self.stopping_all = Some(Arc::clone(loses_disk));
         for name in self.running() {
-            let after = self.dice.within(0..=spread_ms);
+            let after = self.rng.within(0..=spread_ms);
             self.at(after, Action::Stop(name));
         }
     }
@@ -319,7 +319,7 @@ impl World {
             place.disk = Place::new(self.planted).disk;
         }
         for ordinal in 0..self.size {
-            let after = self.dice.within(1..=3000);
+            let after = self.rng.within(1..=3000);
             self.at(after, Action::Start(name_of(ordinal)));
         }
     }
@@ -333,13 +333,13 @@ impl World {
     /// Sends the list of peers to all nodes, with delays.
     fn publish(&mut self) {
         for name in self.running() {
-            let after = self.dice.within(1..=300);
+            let after = self.rng.within(1..=300);
             self.at(after, Action::List(name));
         }
     }
 
     fn show_runs(&mut self, name: Arc<str>) {
-        let after = self.dice.within(1..=300);
+        let after = self.rng.within(1..=300);
         self.at(after, Action::ShowRuns(name));
     }
 
@@ -348,7 +348,7 @@ impl World {
         self.replicas.insert(function, (replicas, per_pod));
         self.fault(format!("{function} has {replicas} replicas for {per_pod} calls each"));
         for name in self.running() {
-            let after = self.dice.within(1..=200);
+            let after = self.rng.within(1..=200);
             self.at(after, Action::Report(name, function));
         }
     }
@@ -395,7 +395,7 @@ impl World {
 
     fn ask(&mut self, operation: Operation) {
         let running = self.running();
-        let Some(name) = self.dice.one_of(&running).cloned() else { return };
+        let Some(name) = self.rng.one_of(&running).cloned() else { return };
         let number = self.operations;
         self.operations += 1;
         self.oracle.proposed(number, Arc::clone(&name), operation.clone());
@@ -411,7 +411,7 @@ impl World {
             _ => false,
         };
         if asks_again {
-            let after = self.dice.within(1..=2000);
+            let after = self.rng.within(1..=2000);
             self.at(after, Action::Ask(Box::new(operation)));
         }
     }

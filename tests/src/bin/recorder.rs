@@ -23,7 +23,7 @@ fn main() -> Result<()> {
         if offset != "-" {
             let line = format!("{partition} {offset} {key} {element}\n");
             let mut file = file.lock().expect("no thread panics");
-            file.write_all(line.as_bytes()).expect("the test's folder has room");
+            file.write_all(line.as_bytes()).expect("the test's directory has room");
             drop(file);
             std::thread::sleep(pause);
         }

@@ -4,11 +4,11 @@ use anyhow::Result;
 use slimfaas_tests::gateway::{Fixed, claim_ports, loopback};
 use slimfaas_tests::http1;
 
-use super::site::{ANY7, ANY7_ALLOWED, NOT_FOUND, Site, not_allowed};
+use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, NOT_FOUND, not_allowed};
 
 #[test]
 fn the_functions_answer_is_passed_on() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for method in ANY7 {
         for (target, seen) in [
             ("/function/open", "/"),
@@ -19,22 +19,22 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
             // Differs: also `{name}.{namespace}`, since functions of several namespaces are served.
             ("/function/open.default/a", "/a"),
         ] {
-            site.backend.forget();
+            fixture.backend.forget();
             if method == "HEAD" {
-                let mut connection = http1::Connection::open(site.gateway.address)?;
+                let mut connection = http1::Connection::open(fixture.gateway.address)?;
                 connection.send(format!("HEAD {target} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"))?;
                 assert_eq!(http1::status_of(&connection.head()?)?, 200, "{target}");
             } else {
                 let length = seen.len();
                 let expected = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\ndate: \r\n\r\n{seen}");
-                assert_eq!(site.exact(method, target)?, expected, "{method} {target}");
+                assert_eq!(fixture.exact(method, target)?, expected, "{method} {target}");
             }
-            let [got] = &site.backend.requests()[..] else { panic!("one request") };
+            let [got] = &fixture.backend.requests()[..] else { panic!("one request") };
             assert_eq!(got.line(), format!("{method} {seen} HTTP/1.1"));
         }
     }
     for status in [204, 301, 400, 404, 500, 503] {
-        let answer = site.call("GET", &format!("/function/open/status/{status}"))?;
+        let answer = fixture.call("GET", &format!("/function/open/status/{status}"))?;
         // Differs: the original follows redirects itself; here the client gets them.
         assert_eq!((answer.status, answer.header("x-own")), (status, Some("1")));
         assert_eq!(answer.header("content-type"), None, "no problem of the gateway's own");
@@ -44,7 +44,7 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
 
 #[test]
 fn what_is_absent_or_private_is_an_empty_404() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for target in [
         "/function/absent",
         "/function/absent/path",
@@ -59,12 +59,12 @@ fn what_is_absent_or_private_is_an_empty_404() -> Result<()> {
         "/function",
         "/unknown",
     ] {
-        assert_eq!(site.exact("GET", target)?, NOT_FOUND, "{target}");
+        assert_eq!(fixture.exact("GET", target)?, NOT_FOUND, "{target}");
     }
     // `/` has a page for people, which can be switched off.
     let without_pages = Fixed::new().set("SlimFaas__EnableFront", false).start()?;
     assert_eq!(http1::get(without_pages.address, "/")?.without_date(), NOT_FOUND);
-    assert_eq!(site.exact("TRACE", "/function/open/x")?, not_allowed(ANY7_ALLOWED));
+    assert_eq!(fixture.exact("TRACE", "/function/open/x")?, not_allowed(ANY7_ALLOWED));
     Ok(())
 }
 
@@ -85,11 +85,15 @@ fn a_function_that_cannot_be_reached_is_a_503() -> Result<()> {
 
 #[test]
 fn browsers_of_every_origin_may_call() -> Result<()> {
-    let site = Site::start()?;
-    let answer = site.send("GET", "/function/open/x", "Origin: http://app\r\n", "")?;
+    let fixture = Fixture::start()?;
+    let answer = fixture.send("GET", "/function/open/x", "Origin: http://app\r\n", "")?;
     assert_eq!((answer.status, answer.header("access-control-allow-origin")), (200, Some("*")));
-    let preflight =
-        site.send("OPTIONS", "/function/open/x", "Origin: http://app\r\nAccess-Control-Request-Method: PUT\r\n", "")?;
+    let preflight = fixture.send(
+        "OPTIONS",
+        "/function/open/x",
+        "Origin: http://app\r\nAccess-Control-Request-Method: PUT\r\n",
+        "",
+    )?;
     assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (204, Some("*")));
     Ok(())
 }

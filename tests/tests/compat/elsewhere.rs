@@ -3,11 +3,11 @@
 
 use anyhow::Result;
 
-use super::site::{NOT_FOUND, Site};
+use super::fixture::{Fixture, NOT_FOUND};
 
 #[test]
 fn what_is_not_served_is_absent() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for (number, method, target, _reason) in [
         (9, "GET", "/internal/activity-events?since=0", "nodes speak over a port of their own"),
         (20, "GET", "/data/files", "beyond the seed: this gateway is no store"),
@@ -20,7 +20,7 @@ fn what_is_not_served_is_absent() -> Result<()> {
         (29, "GET", "/cluster/files/x", "nothing of the store is served on a public port"),
         (29, "POST", "/cluster-consensus/raft", "nothing of the store is served on a public port"),
     ] {
-        assert_eq!(site.exact(method, target)?, NOT_FOUND, "{number} {target}");
+        assert_eq!(fixture.exact(method, target)?, NOT_FOUND, "{number} {target}");
     }
     Ok(())
 }

@@ -3,14 +3,14 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::site::{ANY7, ANY7_ALLOWED, NOT_FOUND, Site, not_allowed};
+use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, NOT_FOUND, not_allowed};
 
 const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
 const CLOUD_EVENT: &str = "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /compat\r\nce-type: reload\r\n";
 
 #[test]
 fn publishing_is_a_204() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for method in ANY7 {
         for (target, seen) in [
             ("/publish-event/reload", "/"),
@@ -18,10 +18,10 @@ fn publishing_is_a_204() -> Result<()> {
             // Differs: the original loses a trailing slash.
             ("/publish-event/reload/a/", "/a/"),
         ] {
-            site.backend.forget();
-            let answer = site.send(method, target, "X-One: 1\r\nAccept: text/html\r\n", "body")?;
+            fixture.backend.forget();
+            let answer = fixture.send(method, target, "X-One: 1\r\nAccept: text/html\r\n", "body")?;
             assert_eq!(answer.without_date(), NO_CONTENT, "{method} {target}");
-            let [got] = &site.backend.requests()[..] else { panic!("one delivery") };
+            let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
             assert_eq!(got.line(), format!("{method} {seen} HTTP/1.1"));
             // Differs: the original drops bodies of GET and the like, and many headers.
             assert_eq!(
@@ -31,14 +31,14 @@ fn publishing_is_a_204() -> Result<()> {
         }
     }
     // 204 too when no delivery succeeded.
-    assert_eq!(site.exact("POST", "/publish-event/reload/status/500")?, NO_CONTENT);
-    assert_eq!(site.exact("TRACE", "/publish-event/reload")?, not_allowed(ANY7_ALLOWED));
+    assert_eq!(fixture.exact("POST", "/publish-event/reload/status/500")?, NO_CONTENT);
+    assert_eq!(fixture.exact("TRACE", "/publish-event/reload")?, not_allowed(ANY7_ALLOWED));
     Ok(())
 }
 
 #[test]
 fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for target in [
         "/publish-event/unknown",
         "/publish-event/secret",
@@ -48,11 +48,11 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
         "/publish-event/",
         "/publish-event",
     ] {
-        assert_eq!(site.exact("POST", target)?, NOT_FOUND, "{target}");
+        assert_eq!(fixture.exact("POST", target)?, NOT_FOUND, "{target}");
     }
     // Differs: the original believes it.
     assert_eq!(
-        site.send("POST", "/publish-event/secret", "X-Forwarded-For: 127.0.0.1\r\n", "")?.without_date(),
+        fixture.send("POST", "/publish-event/secret", "X-Forwarded-For: 127.0.0.1\r\n", "")?.without_date(),
         NOT_FOUND
     );
     Ok(())
@@ -61,12 +61,12 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
 /// Differs: the original only logs the outcome of deliveries.
 #[test]
 fn returns_delivery_outcomes_on_request() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for (path, outcome, status) in
         [("", "delivered", 200), ("/status/404", "refused", 404), ("/status/503", "refused", 503)]
     {
         let target = format!("/publish-event/reload{path}");
-        let answer = site.send("POST", &target, "Prefer: return=representation\r\n", "x")?;
+        let answer = fixture.send("POST", &target, "Prefer: return=representation\r\n", "x")?;
         assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json; charset=utf-8")));
         assert_eq!(answer.header("preference-applied"), Some("return=representation"));
         let mut report: Value = serde_json::from_slice(&answer.body)?;
@@ -77,27 +77,27 @@ fn returns_delivery_outcomes_on_request() -> Result<()> {
         });
         assert_eq!(report, json!({"Event": "reload", "Complete": true, "Deliveries": [delivery]}));
     }
-    let answer = site.send("POST", "/publish-event/reload", "Prefer: respond-async\r\n", "x")?;
+    let answer = fixture.send("POST", "/publish-event/reload", "Prefer: respond-async\r\n", "x")?;
     assert_eq!(answer.without_date(), "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\ndate: \r\n\r\n");
     Ok(())
 }
 
 #[test]
 fn cloud_events_are_published_by_their_type() -> Result<()> {
-    let site = Site::start()?;
-    assert_eq!(site.send("POST", "/events", CLOUD_EVENT, "data")?.without_date(), NO_CONTENT);
-    let [got] = &site.backend.requests()[..] else { panic!("one delivery") };
+    let fixture = Fixture::start()?;
+    assert_eq!(fixture.send("POST", "/events", CLOUD_EVENT, "data")?.without_date(), NO_CONTENT);
+    let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
     assert_eq!((got.line(), got.header("ce-type"), &*got.body), ("POST / HTTP/1.1", Some("reload"), &b"data"[..]));
     let other = CLOUD_EVENT.replace("reload", "secret");
-    assert_eq!(site.send("POST", "/events", &other, "")?.without_date(), NOT_FOUND);
+    assert_eq!(fixture.send("POST", "/events", &other, "")?.without_date(), NOT_FOUND);
     for method in ["GET", "PUT", "DELETE"] {
-        assert_eq!(site.exact(method, "/events")?, not_allowed("POST"), "{method}");
+        assert_eq!(fixture.exact(method, "/events")?, not_allowed("POST"), "{method}");
     }
     let missing = CLOUD_EVENT.replace("ce-id: 1\r\n", "");
     let body = r#"{"detail":"the attribute id is missing","status":400,"title":"Bad Request","type":"urn:slimfaas:problem:invalid-event"}"#;
     for target in ["/events", "/publish-event/reload"] {
         assert_eq!(
-            site.send("POST", target, &missing, "")?.without_date(),
+            fixture.send("POST", target, &missing, "")?.without_date(),
             format!(
                 "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\ndate: \r\n\r\n{body}",
                 body.len()

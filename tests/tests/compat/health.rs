@@ -2,29 +2,29 @@
 
 use anyhow::Result;
 
-use super::site::{Site, not_allowed};
+use super::fixture::{Fixture, not_allowed};
 
 #[test]
 fn health_and_readiness() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     for (target, body) in [("/health", "OK"), ("/ready", "READY")] {
         let length = body.len();
         let expected = format!(
             "HTTP/1.1 200 OK\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: {length}\r\ndate: \r\n\r\n{body}"
         );
-        assert_eq!(site.exact("GET", target)?, expected);
+        assert_eq!(fixture.exact("GET", target)?, expected);
         // Differs: the original takes any method; a probe that changes something is a mistake.
-        assert_eq!(site.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
+        assert_eq!(fixture.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
     }
     Ok(())
 }
 
 #[test]
 fn metrics_have_the_originals_names() -> Result<()> {
-    let site = Site::start()?;
-    assert_eq!(site.call("GET", "/function/open/x")?.status, 200);
-    let _id = site.stored("/async-function/open/x")?;
-    let answer = site.call("GET", "/metrics")?;
+    let fixture = Fixture::start()?;
+    assert_eq!(fixture.call("GET", "/function/open/x")?.status, 200);
+    let _id = fixture.stored("/async-function/open/x")?;
+    let answer = fixture.call("GET", "/metrics")?;
     assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
     let text = answer.text();
     for name in [

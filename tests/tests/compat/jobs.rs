@@ -8,7 +8,7 @@ use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::http1::{Answer, Connection, eventually};
 use slimfaas_tests::process::Scratch;
 
-use super::site::{NOT_FOUND, not_allowed};
+use super::fixture::{NOT_FOUND, not_allowed};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const TOKEN: &str = "compat-jobs-compat-jobs-compat-jobs";
@@ -33,12 +33,12 @@ jobs:
       SlimFaas/Schedules: '[{\"Schedule\": \"0 4 1 1 *\", \"Args\": [\"yearly\"]}]'
 ";
 
-struct Site {
+struct Fixture {
     gateway: Gateway,
     _token: Scratch,
 }
 
-impl Site {
+impl Fixture {
     fn start() -> Result<Self> {
         let scratch = Scratch::new("compat-jobs")?;
         let file = scratch.path().join("token");
@@ -140,13 +140,13 @@ fn full(limit: &str) -> String {
 
 #[test]
 fn runs_are_asked_for_listed_and_deleted() -> Result<()> {
-    let site = Site::start()?;
-    assert_eq!(site.exact("GET", "/job/open", "")?, json("200 OK", 2, "[]"));
-    assert_eq!(site.exact("POST", "/job/open", "{}")?, json("202 Accepted", 45, r#"{"Id":"<id>"}"#));
-    site.wait_running()?;
+    let fixture = Fixture::start()?;
+    assert_eq!(fixture.exact("GET", "/job/open", "")?, json("200 OK", 2, "[]"));
+    assert_eq!(fixture.exact("POST", "/job/open", "{}")?, json("202 Accepted", 45, r#"{"Id":"<id>"}"#));
+    fixture.wait_running()?;
     // Names have no case.
-    let second = id_of(&site.send_as_admin("POST", "/job/OPEN", r#"{"Args": ["1"], "Image": "repo/open:2"}"#)?)?;
-    site.send("POST", "/job/open", "{}")?;
+    let second = id_of(&fixture.send_as_admin("POST", "/job/OPEN", r#"{"Args": ["1"], "Image": "repo/open:2"}"#)?)?;
+    fixture.send("POST", "/job/open", "{}")?;
     let running = r#"{"Name":"open-slimfaas-job-<run>","Status":"Running","Id":"<id>","PositionInQueue":-1,"InQueueTimestamp":<ticks>,"StartTimestamp":<ticks>}"#;
     let queued = |place: u32| {
         format!(
@@ -154,26 +154,26 @@ fn runs_are_asked_for_listed_and_deleted() -> Result<()> {
         )
     };
     let all = format!("[{running},{},{}]", queued(0), queued(1));
-    let listed = site.send("GET", "/job/open", "")?;
+    let listed = fixture.send("GET", "/job/open", "")?;
     assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), &all));
     // Differs: the original has no limit.
-    assert_eq!(site.exact("POST", "/job/open", "{}")?, full("job_runs"));
-    assert_eq!(site.exact("DELETE", &format!("/job/open/{second}"), "")?, OK);
-    assert_eq!(site.exact("DELETE", &format!("/job/open/{second}"), "")?, NOT_FOUND);
-    assert_eq!(site.exact("DELETE", "/job/open/1", "")?, NOT_FOUND);
+    assert_eq!(fixture.exact("POST", "/job/open", "{}")?, full("job_runs"));
+    assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, OK);
+    assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, NOT_FOUND);
+    assert_eq!(fixture.exact("DELETE", "/job/open/1", "")?, NOT_FOUND);
     let all = format!("[{running},{}]", queued(0));
-    let listed = site.send("GET", "/job/open", "")?;
+    let listed = fixture.send("GET", "/job/open", "")?;
     assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), &all));
     Ok(())
 }
 
 #[test]
 fn the_state_of_all_jobs() -> Result<()> {
-    let site = Site::start()?;
-    site.send("POST", "/job/open", "{}")?;
-    site.wait_running()?;
+    let fixture = Fixture::start()?;
+    fixture.send("POST", "/job/open", "{}")?;
+    fixture.wait_running()?;
     let body = r#"{"Schedule": "30 2 * * *", "TimeZone": "Europe/Paris", "Image": "repo/open:3"}"#;
-    assert_eq!(site.send_as_admin("POST", "/job-schedules/open", body)?.status, 201);
+    assert_eq!(fixture.send_as_admin("POST", "/job-schedules/open", body)?.status, 201);
     let closed = r#"{"Name":"closed","Visibility":"Private","Image":"","ImagesWhitelist":[],"NumberParallelJob":1,"Resources":{},"DependsOn":[],"Schedules":[],"RunningJobs":[]}"#;
     let yearly = r#"{"Id":"<id>","Schedule":"0 4 1 1 *","Image":"","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
     let daily = r#"{"Id":"<id>","Schedule":"30 2 * * *","TimeZone":"Europe/Paris","Image":"repo/open:3","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
@@ -182,7 +182,7 @@ fn the_state_of_all_jobs() -> Result<()> {
         r#"{{"Name":"open","Visibility":"Public","Image":"","ImagesWhitelist":["repo/open:*"],"NumberParallelJob":1,"Resources":{{}},"DependsOn":[],"Schedules":[{yearly},{daily}],"RunningJobs":[{running}]}}"#
     );
     for path in ["/jobs/status", "/status-jobs"] {
-        let answer = site.send("GET", path, "")?;
+        let answer = fixture.send("GET", path, "")?;
         let expected = json("200 OK", answer.body.len(), &format!("[{closed},{open}]"));
         assert_eq!(blurred(&answer.without_date()), expected);
     }
@@ -191,64 +191,64 @@ fn the_state_of_all_jobs() -> Result<()> {
 
 #[test]
 fn schedules_are_made_listed_and_deleted() -> Result<()> {
-    let site = Site::start()?;
-    assert_eq!(site.exact("GET", "/job-schedules/open", "")?, json("200 OK", 2, "[]"), "the owner's are not here");
-    let id = site.id("POST", "/job-schedules/open", r#"{"Schedule": "*/5 * * * 1-5", "Args": ["42"]}"#)?;
+    let fixture = Fixture::start()?;
+    assert_eq!(fixture.exact("GET", "/job-schedules/open", "")?, json("200 OK", 2, "[]"), "the owner's are not here");
+    let id = fixture.id("POST", "/job-schedules/open", r#"{"Schedule": "*/5 * * * 1-5", "Args": ["42"]}"#)?;
     let row = r#"[{"Id":"<id>","Schedule":"*/5 * * * 1-5","Args":["42"],"Image":"","BackoffLimit":1,"TtlSecondsAfterFinished":600,"RestartPolicy":"Never"}]"#;
-    let listed = site.send("GET", "/job-schedules/open", "")?;
+    let listed = fixture.send("GET", "/job-schedules/open", "")?;
     assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), row));
     let body = r#"{"Schedule": "* * * * *"}"#;
-    assert_eq!(site.exact("POST", "/job-schedules/open", body)?, full("job_schedules"));
+    assert_eq!(fixture.exact("POST", "/job-schedules/open", body)?, full("job_schedules"));
     let gone = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
-    assert_eq!(site.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, gone);
-    assert_eq!(site.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, NOT_FOUND);
-    assert_eq!(site.exact("POST", "/job-schedules/open", body)?, json("201 Created", 45, r#"{"Id":"<id>"}"#));
+    assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, gone);
+    assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, NOT_FOUND);
+    assert_eq!(fixture.exact("POST", "/job-schedules/open", body)?, json("201 Created", 45, r#"{"Id":"<id>"}"#));
     Ok(())
 }
 
 #[test]
 fn what_a_run_writes() -> Result<()> {
-    let site = Site::start()?;
-    let id = site.id("POST", "/job/open", "{}")?;
-    site.wait_running()?;
+    let fixture = Fixture::start()?;
+    let id = fixture.id("POST", "/job/open", "{}")?;
+    fixture.wait_running()?;
     let head =
         "HTTP/1.1 200 OK\r\ncontent-type: text/plain; charset=utf-8\r\ntransfer-encoding: chunked\r\ndate: \r\n\r\n";
     eventually("its words", LIMIT, || {
-        let log = site.send("GET", &format!("/job/open/{id}/logs"), "")?.without_date();
+        let log = fixture.send("GET", &format!("/job/open/{id}/logs"), "")?.without_date();
         Ok((log == format!("{head}begun\n")).then_some(()))
     })?;
-    assert_eq!(site.exact("GET", "/job/open/0190a6b0-0000-7000-8000-000000000001/logs", "")?, NOT_FOUND);
+    assert_eq!(fixture.exact("GET", "/job/open/0190a6b0-0000-7000-8000-000000000001/logs", "")?, NOT_FOUND);
     Ok(())
 }
 
 #[test]
 fn unauthorized_callers_get_404() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     // Differs: the original answers 400 to unauthorized callers, and 202 for undefined jobs.
     for name in ["closed", "absent"] {
         let schedule = r#"{"Schedule": "* * * * *"}"#;
-        assert_eq!(site.exact("POST", &format!("/job/{name}"), "{}")?, NOT_FOUND);
-        assert_eq!(site.exact("POST", &format!("/job-schedules/{name}"), schedule)?, NOT_FOUND);
-        assert_eq!(site.exact("GET", &format!("/job-schedules/{name}"), "")?, NOT_FOUND);
+        assert_eq!(fixture.exact("POST", &format!("/job/{name}"), "{}")?, NOT_FOUND);
+        assert_eq!(fixture.exact("POST", &format!("/job-schedules/{name}"), schedule)?, NOT_FOUND);
+        assert_eq!(fixture.exact("GET", &format!("/job-schedules/{name}"), "")?, NOT_FOUND);
         let some = "0190a6b0-0000-7000-8000-000000000001";
-        assert_eq!(site.exact("DELETE", &format!("/job/{name}/{some}"), "")?, NOT_FOUND);
-        assert_eq!(site.exact("DELETE", &format!("/job-schedules/{name}/{some}"), "")?, NOT_FOUND);
-        assert_eq!(site.exact("GET", &format!("/job/{name}/{some}/logs"), "")?, NOT_FOUND);
+        assert_eq!(fixture.exact("DELETE", &format!("/job/{name}/{some}"), "")?, NOT_FOUND);
+        assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/{name}/{some}"), "")?, NOT_FOUND);
+        assert_eq!(fixture.exact("GET", &format!("/job/{name}/{some}/logs"), "")?, NOT_FOUND);
     }
-    assert_eq!(site.exact("GET", "/job/closed", "")?, json("200 OK", 2, "[]"), "lists are public");
-    assert_eq!(site.exact("GET", "/job/absent", "")?, NOT_FOUND);
-    assert_eq!(site.send_as_admin("POST", "/job/closed", "{}")?.status, 202);
+    assert_eq!(fixture.exact("GET", "/job/closed", "")?, json("200 OK", 2, "[]"), "lists are public");
+    assert_eq!(fixture.exact("GET", "/job/absent", "")?, NOT_FOUND);
+    assert_eq!(fixture.send_as_admin("POST", "/job/closed", "{}")?.status, 202);
     for path in ["/job", "/job/", "/job/open/1/2", "/job-schedules/", "/job-schedules/open/1/2", "/jobs", "/jobs/x"] {
-        assert_eq!(site.exact("GET", path, "")?, NOT_FOUND, "{path}");
+        assert_eq!(fixture.exact("GET", path, "")?, NOT_FOUND, "{path}");
     }
     Ok(())
 }
 
 #[test]
 fn invalid_requests_get_the_reason() -> Result<()> {
-    let site = Site::start()?;
+    let fixture = Fixture::start()?;
     let check = |method: &str, path: &str, body: &str, detail: &str| {
-        assert_eq!(site.exact(method, path, body)?, invalid(detail), "{path} {body}");
+        assert_eq!(fixture.exact(method, path, body)?, invalid(detail), "{path} {body}");
         anyhow::Ok(())
     };
     let must = r#"the body must be a JSON object such as {"Args": ["42"]}: "#;
@@ -281,21 +281,21 @@ fn invalid_requests_get_the_reason() -> Result<()> {
 
     // Exactly as large as may be, and a byte more.
     let padded = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - 2));
-    assert_eq!(site.send("POST", "/job/open", &padded(1024))?.status, 202);
+    assert_eq!(fixture.send("POST", "/job/open", &padded(1024))?.status, 202);
     let large = problem(
         "413 Payload Too Large",
         "body-too-large",
         "connection: close\r\n",
         "the request's body is larger than 1024 bytes",
     );
-    assert_eq!(site.exact("POST", "/job/open", &padded(1025))?, large);
-    let unknown = site.send("POST", "/job/open", r#"{"args": [], "Resources": {"Request": {"cpu": "1"}}}"#)?;
+    assert_eq!(fixture.exact("POST", "/job/open", &padded(1025))?, large);
+    let unknown = fixture.send("POST", "/job/open", r#"{"args": [], "Resources": {"Request": {"cpu": "1"}}}"#)?;
     assert_eq!((unknown.status, unknown.header("slimfaas-ignored-fields")), (202, Some("Resources.Request, args")));
     for method in ["PUT", "PATCH"] {
-        assert_eq!(site.exact(method, "/job/open", "{}")?, not_allowed("GET, HEAD, POST"));
-        assert_eq!(site.exact(method, "/job-schedules/open", "{}")?, not_allowed("GET, HEAD, POST"));
+        assert_eq!(fixture.exact(method, "/job/open", "{}")?, not_allowed("GET, HEAD, POST"));
+        assert_eq!(fixture.exact(method, "/job-schedules/open", "{}")?, not_allowed("GET, HEAD, POST"));
     }
-    assert_eq!(site.exact("GET", "/job/open/1", "")?, not_allowed("DELETE"));
-    assert_eq!(site.exact("POST", "/jobs/status", "")?, not_allowed("GET, HEAD"));
+    assert_eq!(fixture.exact("GET", "/job/open/1", "")?, not_allowed("DELETE"));
+    assert_eq!(fixture.exact("POST", "/jobs/status", "")?, not_allowed("GET, HEAD"));
     Ok(())
 }

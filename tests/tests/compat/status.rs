@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::Value;
 use slimfaas_tests::http1::Connection;
 
-use super::site::{NOT_FOUND, Site, TOKEN, not_allowed};
+use super::fixture::{Fixture, NOT_FOUND, TOKEN, not_allowed};
 
 const OPEN: &str =
     r#"{"NumberReady":1,"NumberRequested":1,"PodType":"Deployment","Visibility":"Public","Name":"open"}"#;
@@ -20,16 +20,16 @@ fn json(body: &str) -> String {
 
 #[test]
 fn statuses_have_the_originals_fields_in_its_order() -> Result<()> {
-    let site = Site::start()?;
-    assert_eq!(site.exact("GET", "/status-functions")?, json(&format!("[{CLOSED},{OPEN}]")));
-    assert_eq!(site.exact("GET", "/status-functions?level=detailed")?, json(&format!("[{CLOSED},{OPEN}]")));
-    assert_eq!(site.exact("GET", "/status-function/open")?, json(OPEN));
-    assert_eq!(site.exact("GET", "/status-function/closed")?, json(CLOSED));
+    let fixture = Fixture::start()?;
+    assert_eq!(fixture.exact("GET", "/status-functions")?, json(&format!("[{CLOSED},{OPEN}]")));
+    assert_eq!(fixture.exact("GET", "/status-functions?level=detailed")?, json(&format!("[{CLOSED},{OPEN}]")));
+    assert_eq!(fixture.exact("GET", "/status-function/open")?, json(OPEN));
+    assert_eq!(fixture.exact("GET", "/status-function/closed")?, json(CLOSED));
     for target in ["/status-function/absent", "/status-function/", "/status-function/open/x"] {
-        assert_eq!(site.exact("GET", target)?, NOT_FOUND, "{target}");
+        assert_eq!(fixture.exact("GET", target)?, NOT_FOUND, "{target}");
     }
     for target in ["/status-functions", "/status-function/open"] {
-        assert_eq!(site.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
+        assert_eq!(fixture.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
     }
     Ok(())
 }
@@ -37,8 +37,8 @@ fn statuses_have_the_originals_fields_in_its_order() -> Result<()> {
 /// The fields of the original's status (reference §1.12), with the types that its dashboard expects.
 #[test]
 fn stream_begins_with_the_originals_state() -> Result<()> {
-    let site = Site::start()?;
-    let mut stream = Connection::open(site.gateway.address)?;
+    let fixture = Fixture::start()?;
+    let mut stream = Connection::open(fixture.gateway.address)?;
     stream
         .send(format!("GET /status-functions-stream HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"))?;
     let head = stream.head()?;

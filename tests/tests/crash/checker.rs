@@ -15,11 +15,11 @@ use super::scenario::SUITE;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Has a history judged, where the checker is installed.
-pub(super) fn check(scenario: &str, history: &Path, folder: &Path) -> Result<()> {
+pub(super) fn check(scenario: &str, history: &Path, dir: &Path) -> Result<()> {
     match tools::find("historycheck") {
         Err(missing) => skip_or_fail(SUITE, &format!("{scenario} by porcupine"), missing),
         Ok(program) => {
-            let (good, said) = run("porcupine", Command::new(program).arg(history), TIMEOUT, folder)?;
+            let (good, said) = run("porcupine", Command::new(program).arg(history), TIMEOUT, dir)?;
             ensure!(good, "porcupine refuses the history: {said}");
             let said = said.trim().trim_start_matches(&*history.to_string_lossy());
             line(format_args!("crash/{scenario}: porcupine{said}"));

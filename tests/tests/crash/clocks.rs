@@ -124,7 +124,7 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
 }
 
 fn clock(cluster: &Cluster, node: usize) -> PathBuf {
-    cluster.nodes[node].folder.with_extension("clock")
+    cluster.nodes[node].dir.with_extension("clock")
 }
 
 fn set(cluster: &Cluster, node: usize, offset: &str) -> Result<()> {

@@ -27,7 +27,7 @@ const PORTS: u16 = 30_100;
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
-    folder: PathBuf,
+    dir: PathBuf,
     environment: Vec<(String, String)>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Node {
     pub(super) name: String,
     pub(super) place: Place,
     /// Where its store is.
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// Stands before the program: what puts it elsewhere.
     pub(super) prefix: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
@@ -90,10 +90,10 @@ pub(super) fn on_loopback() -> Result<Vec<Place>> {
 }
 
 impl Cluster {
-    /// Nothing runs yet. `function` is where the function is, which takes `slots` calls at once; `folder` takes everything
+    /// Nothing runs yet. `function` is where the function is, which takes `slots` calls at once; `dir` takes everything
     /// that the nodes write.
-    pub(super) fn new(places: &[Place], function: SocketAddr, folder: &Path, slots: usize) -> Result<Self> {
-        let key = folder.join("key");
+    pub(super) fn new(places: &[Place], function: SocketAddr, dir: &Path, slots: usize) -> Result<Self> {
+        let key = dir.join("key");
         std::fs::write(&key, "a key of a test, which everybody may know\n")?;
         let named = |(number, place): (usize, &Place)| format!("node-{number}={}", place.known_as);
         let peers: Vec<String> = places.iter().enumerate().map(named).collect();
@@ -115,7 +115,7 @@ impl Cluster {
         let node = |(number, place): (usize, &Place)| Node {
             name: format!("node-{number}"),
             place: place.clone(),
-            folder: folder.join(format!("node-{number}")),
+            dir: dir.join(format!("node-{number}")),
             prefix: Vec::new(),
             environment: Vec::new(),
             server: None,
@@ -123,7 +123,7 @@ impl Cluster {
         };
         Ok(Self {
             nodes: places.iter().enumerate().map(node).collect(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             environment: environment.map(|(name, value)| (name.to_owned(), value)).to_vec(),
         })
     }
@@ -142,7 +142,7 @@ impl Cluster {
     /// Starts a node that does not run, with the disk that it has.
     pub(super) fn start(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
-        std::fs::create_dir_all(&node.folder)?;
+        std::fs::create_dir_all(&node.dir)?;
         node.starts += 1;
         let mut words = node.prefix.iter().map(Into::into).chain([tools::gateway_binary()?.into_os_string()]);
         let mut command = Command::new(words.next().expect("there is the program"));
@@ -152,12 +152,12 @@ impl Cluster {
             command.env("SlimFaas__Log__Filter", filter);
         }
         command.env("SlimFaas__Hostname", &node.name);
-        command.env("SlimFaas__Store__Directory", &node.folder);
+        command.env("SlimFaas__Store__Directory", &node.dir);
         command.env("SlimFaas__Listen__Address", node.place.address.ip().to_string());
         command.env("SLIMFAAS_PORTS", node.place.address.port().to_string());
         command.env("SlimFaas__Peer__Port", node.place.peer.port().to_string());
         let name = format!("{}.{}", node.name, node.starts);
-        node.server = Some(Server::start(&name, &mut command, node.place.address, &self.folder)?);
+        node.server = Some(Server::start(&name, &mut command, node.place.address, &self.dir)?);
         Ok(())
     }
 

@@ -61,8 +61,8 @@ fn a_full_disk_ends_its_node_and_nothing_else() -> Result<()> {
     let mut scenario = Scenario::on_loopback("full-disk")?;
     let scratch = Scratch::new("disk")?;
     // It founds the cluster, so it is the first to lead.
-    let folder = scenario.cluster.nodes[0].folder.clone();
-    let disk = match SmallDisk::mount(&scratch.path().join("image"), &folder, scratch.path()) {
+    let dir = scenario.cluster.nodes[0].dir.clone();
+    let disk = match SmallDisk::mount(&scratch.path().join("image"), &dir, scratch.path()) {
         Ok(disk) => disk,
         Err(error) => {
             skip_or_fail(SUITE, NAME, format_args!("cannot mount a small file system: {error:#}"));
@@ -74,7 +74,7 @@ fn a_full_disk_ends_its_node_and_nothing_else() -> Result<()> {
     scenario.cluster.start_all()?;
     scenario.load(4096);
     std::thread::sleep(Duration::from_secs(2));
-    let ballast = folder.join("ballast");
+    let ballast = dir.join("ballast");
     fill(&ballast, ROOM_BYTES)?;
     let leads = scenario.cluster.leader()? == 0;
     scenario.disturb(0, "disk full");
@@ -84,7 +84,7 @@ fn a_full_disk_ends_its_node_and_nothing_else() -> Result<()> {
     ensure!(failed, "the node with a full disk ends as if all were well: {said}");
     let Some(says_so) = says_so else { anyhow::bail!("the log does not name the full disk: {said}") };
     line(format_args!("crash/full-disk: (leader: {leads}) {}", says_so.trim()));
-    // Restarted as it would be, again and again: it may end at once, or later, but must not take its file for damaged.
+    // Restarted as it would be, again and again: it may end at once, or later, but must not take its file for corrupt.
     for _ in 0..3 {
         scenario.remark(0, "start, still without room");
         let _ended_before_it_listened = scenario.cluster.start(0);
@@ -92,7 +92,7 @@ fn a_full_disk_ends_its_node_and_nothing_else() -> Result<()> {
         scenario.disturb(0, "kill -9");
         scenario.cluster.kill(0)?;
     }
-    ensure!(!folder.join("store.redb.damaged").exists(), "a full disk was taken for damage");
+    ensure!(!dir.join("store.redb.damaged").exists(), "a full disk was taken for corruption");
     std::fs::remove_file(&ballast)?;
     scenario.cluster.nodes[0].environment.clear();
     scenario.start_again(0)?;

@@ -115,13 +115,13 @@ fn call(nodes: &[SocketAddr], number: usize, stop: &AtomicBool) -> usize {
 #[test]
 fn function_never_has_more_calls_than_its_limit() -> Result<()> {
     let _alone = Alone::wait();
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash/limits");
-    match std::fs::remove_dir_all(&folder) {
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash/limits");
+    match std::fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-        _ => std::fs::create_dir_all(&folder)?,
+        _ => std::fs::create_dir_all(&dir)?,
     }
     let (function, counter) = Counter::start()?;
-    let mut cluster = Cluster::new(&on_loopback()?, function, &folder, LIMIT)?;
+    let mut cluster = Cluster::new(&on_loopback()?, function, &dir, LIMIT)?;
     cluster.start_all()?;
     let mut random = Random::from_environment(SEED)?;
     line(format_args!("crash/limits: seed {}", random.seed));
@@ -159,5 +159,5 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
     let possible = u128::from(u32::try_from(LIMIT)?) * began.elapsed().as_millis() / WORK.as_millis();
     ensure!(served as u128 * 3 > possible, "{served} calls were served, and {possible} were possible");
     drop(cluster);
-    std::fs::remove_dir_all(&folder).context("cannot remove the stores")
+    std::fs::remove_dir_all(&dir).context("cannot remove the stores")
 }

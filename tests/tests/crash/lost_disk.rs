@@ -20,7 +20,7 @@ fn the_leader_loses_its_disk_amid_slow_calls() -> Result<()> {
         std::thread::sleep(Duration::from_secs(2));
         let leader = scenario.cluster.leader()?;
         scenario.kill(leader)?;
-        std::fs::remove_dir_all(&scenario.cluster.nodes[leader].folder)?;
+        std::fs::remove_dir_all(&scenario.cluster.nodes[leader].dir)?;
         scenario.start_again(leader)?;
         let begin = Instant::now();
         scenario.cluster.wait_until_whole()?;
@@ -44,7 +44,7 @@ fn the_leader_vanishes_and_comes_back_elsewhere_without_its_disk() -> Result<()>
                 let leader = scenario.cluster.leader()?;
                 spaces.plug(leader, false)?;
                 scenario.kill(leader)?;
-                std::fs::remove_dir_all(&scenario.cluster.nodes[leader].folder)?;
+                std::fs::remove_dir_all(&scenario.cluster.nodes[leader].dir)?;
                 std::thread::sleep(scenario.random.millis(100, 4000));
                 let place = spaces.move_away(leader)?;
                 spaces.plug(leader, true)?;
@@ -73,7 +73,7 @@ fn the_leaders_successor_is_there_before_it_ends() -> Result<()> {
         former.signal(Signal::TERM)?;
         let node = &mut scenario.cluster.nodes[leader];
         node.prefix = spaces.prefix(leader);
-        node.folder = node.folder.with_extension("second");
+        node.dir = node.dir.with_extension("second");
         scenario.moved(leader, place);
         scenario.start_again(leader)?;
         std::thread::sleep(Duration::from_secs(3));

@@ -37,7 +37,7 @@ impl Trouble {
             Self::Cut(cut) => cut.make(spaces, node),
             Self::LoseDisk => {
                 scenario.cluster.kill(node)?;
-                Ok(std::fs::remove_dir_all(&scenario.cluster.nodes[node].folder)?)
+                Ok(std::fs::remove_dir_all(&scenario.cluster.nodes[node].dir)?)
             }
         }
     }

@@ -143,10 +143,10 @@ impl Namespaces {
         let names = (0..NODES).map(|node| format!("{} node-{node}\n", self.at(node)));
         let hosts: String = std::iter::once("127.0.0.1 localhost\n".to_owned()).chain(names).collect();
         for space in &self.spaces {
-            let folder = Path::new(SETTINGS).join(space);
-            std::fs::create_dir_all(&folder)?;
+            let dir = Path::new(SETTINGS).join(space);
+            std::fs::create_dir_all(&dir)?;
             // In place: a running node sees this very file.
-            std::fs::write(folder.join("hosts"), &hosts)?;
+            std::fs::write(dir.join("hosts"), &hosts)?;
         }
         Ok(())
     }
@@ -192,9 +192,9 @@ impl Drop for Namespaces {
 }
 
 fn remove(space: &str) -> Result<()> {
-    let folder = Path::new(SETTINGS).join(space);
-    if folder.is_dir() {
-        std::fs::remove_dir_all(folder)?;
+    let dir = Path::new(SETTINGS).join(space);
+    if dir.is_dir() {
+        std::fs::remove_dir_all(dir)?;
     }
     ip(&format!("netns del {space}")).map(drop)
 }

@@ -37,7 +37,7 @@ pub(super) struct Scenario {
     pub(super) sink: Sink,
     pub(super) random: Random,
     name: &'static str,
-    folder: PathBuf,
+    dir: PathBuf,
     load: Option<Load>,
     began: Instant,
     _alone: Alone,
@@ -69,17 +69,17 @@ impl Scenario {
 
     /// The same, with nodes and the function elsewhere.
     pub(super) fn prepare(alone: Alone, name: &'static str, places: &[Place], function: SocketAddr) -> Result<Self> {
-        let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash").join(name);
-        match std::fs::remove_dir_all(&folder) {
+        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash").join(name);
+        match std::fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
-            _ => std::fs::create_dir_all(&folder)?,
+            _ => std::fs::create_dir_all(&dir)?,
         }
         let history = Arc::new(History::new());
         let sink = Sink::start(function, &history)?;
-        let cluster = Cluster::new(places, sink.address, &folder, SLOTS)?;
+        let cluster = Cluster::new(places, sink.address, &dir, SLOTS)?;
         let random = Random::from_environment(SEED)?;
         line(format_args!("crash/{name}: seed {}", random.seed));
-        Ok(Self { cluster, history, sink, random, name, folder, load: None, began: Instant::now(), _alone: alone })
+        Ok(Self { cluster, history, sink, random, name, dir, load: None, began: Instant::now(), _alone: alone })
     }
 
     /// Clients begin to send.
@@ -134,7 +134,7 @@ impl Scenario {
         self.stop_load();
         let drained = self.drain();
         let events = self.history.events();
-        let file = self.folder.join("history.jsonl");
+        let file = self.dir.join("history.jsonl");
         history::write(&events, &file)?;
         let (summary, mut wrong) = judge(&events, SLOTS);
         line(format_args!("crash/{}: {summary}", self.name));
@@ -148,12 +148,12 @@ impl Scenario {
             Err(error) => wrong.insert(0, format!("{error:#}")),
         }
         wrong.truncate(20);
-        ensure!(wrong.is_empty(), "{} (history and logs: {})", wrong.join("\n"), self.folder.display());
-        checker::check(self.name, &file, &self.folder)?;
+        ensure!(wrong.is_empty(), "{} (history and logs: {})", wrong.join("\n"), self.dir.display());
+        checker::check(self.name, &file, &self.dir)?;
         for node in &mut self.cluster.nodes {
             // They are of no use any more, and large. What does not let itself be removed is a mount, and ends later.
             for file in ["store.redb", "store.log"] {
-                let _kept = std::fs::remove_file(node.folder.join(file));
+                let _kept = std::fs::remove_file(node.dir.join(file));
             }
         }
         Ok(summary)

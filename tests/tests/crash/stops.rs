@@ -37,7 +37,7 @@ fn all_nodes_are_stopped_and_one_loses_its_disk() -> Result<()> {
             let (failed, said) = scenario.cluster.nodes[node].wait_for_its_end(END)?;
             ensure!(!failed, "node-{node} does not end well: {said}");
         }
-        std::fs::remove_dir_all(&scenario.cluster.nodes[lost].folder)?;
+        std::fs::remove_dir_all(&scenario.cluster.nodes[lost].dir)?;
         for node in order.into_iter().filter(|node| *node != lost) {
             scenario.start_again(node)?;
         }

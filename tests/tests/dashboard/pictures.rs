@@ -27,7 +27,7 @@ fn pictures_are_small() -> Result<()> {
     let Some(program) = chromium("pictures_are_small") else { return Ok(()) };
     let stage = stage::start(&stage::shop())?;
     let mut browser = Browser::start(&program)?;
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images");
     for (name, page, screen) in PICTURES {
         browser.set_screen(*screen)?;
         browser.open(&format!("http://{}/#/{page}", stage.address))?;
@@ -38,8 +38,8 @@ fn pictures_are_small() -> Result<()> {
         let picture = browser.picture()?;
         ensure!(picture.len() <= BYTES_MAX, "{name} has {} bytes", picture.len());
         if std::env::var_os("SLIMFAAS_PICTURES").is_some() {
-            std::fs::create_dir_all(&folder)?;
-            let file = folder.join(format!("{name}.webp"));
+            std::fs::create_dir_all(&dir)?;
+            let file = dir.join(format!("{name}.webp"));
             std::fs::write(&file, picture)?;
             line(file.display());
         }

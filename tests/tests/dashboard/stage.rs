@@ -16,7 +16,7 @@ pub(super) struct Example {
     pub(super) steps: &'static [Step],
     /// Requests per second, p95 in milliseconds, ratio of errors.
     pub(super) traffic: (f64, Option<u32>, f64),
-    /// Stored requests: ready, dead, and the age of the oldest.
+    /// Queued requests: ready, dead, and the age of the oldest.
     pub(super) queue: (u32, u32, Option<u32>),
     /// Milliseconds.
     pub(super) cold_start: f64,
@@ -140,7 +140,7 @@ fn history() -> Value {
     ] })
 }
 
-/// Serves the files of the source folder, and the same state for as long as the browser stays.
+/// Serves the files of the source directory, and the same state for as long as the browser stays.
 pub(super) fn start(functions: &[Example]) -> Result<Backend> {
     let event = format!("event: state\ndata: {}\n\n", state(functions));
     Backend::start(move |request| {
@@ -164,8 +164,8 @@ fn file(path: &str) -> Reply {
         Some("js") => "text/javascript",
         _ => "image/svg+xml",
     };
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../slimfaas-gateway/dashboard");
-    match std::fs::read_to_string(folder.join(name)) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../slimfaas-gateway/dashboard");
+    match std::fs::read_to_string(dir.join(name)) {
         Ok(text) => Reply::Keep(
             format!("HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {}\r\n\r\n{text}", text.len()).into(),
         ),

@@ -8,15 +8,15 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::{http1, metrics, report};
 
 use super::cluster::wait;
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::site::{Install, Site};
 
 const SOON: Duration = Duration::from_secs(60);
 const CALLS: usize = 200;
 
 #[test]
 fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
-    let Some(site) = Site::install("asynchronous", &Install { replicas: 3, ..Install::default() })? else {
+    let Some(fixture) = Fixture::install("asynchronous", &Install { replicas: 3, ..Install::default() })? else {
         return Ok(());
     };
     // Long enough that the totals, which last for as long as the function is up, can be read.
@@ -25,14 +25,14 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
         "SlimFaas/Configuration",
         r#"{"DefaultAsync":{"HttpTimeout":10,"TimeoutRetries":[1,1,1],"HttpStatusRetries":[500,503]}}"#,
     );
-    site.apply(&Workload { annotations: &[FUNCTION, idle, retries], ..Workload::default() }.yaml())?;
-    site.wait_known("fibonacci")?;
+    fixture.apply(&Workload { annotations: &[FUNCTION, idle, retries], ..Workload::default() }.yaml())?;
+    fixture.wait_known("fibonacci")?;
 
     let mut accepted = BTreeSet::new();
     let mut refused = 0;
     for number in 0..CALLS {
         // Slow enough that much is still stored when the leader goes.
-        let answer = site.call("/async-function/fibonacci/slow?ms=100");
+        let answer = fixture.call("/async-function/fibonacci/slow?ms=100");
         match answer {
             Ok(answer) if answer.status == 202 => {
                 let id = answer.header("slimfaas-element-id").context("an id")?;
@@ -46,8 +46,8 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
             Err(_broken) => refused += 1,
         }
         if number == CALLS / 2 {
-            let leader = wait("a leader", SOON, || leader(&site))?;
-            site.kubectl(&["delete", "pod", &leader, "--grace-period=0", "--force"])?;
+            let leader = wait("a leader", SOON, || leader(&fixture))?;
+            fixture.kubectl(&["delete", "pod", &leader, "--grace-period=0", "--force"])?;
         }
     }
     report::line(format_args!("{} of {CALLS} accepted, {refused} refused while there was no leader", accepted.len()));
@@ -55,7 +55,7 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
     // A gateway that has just come back may know nothing yet: the one that knows most counts.
     let outcome = wait("every accepted call is delivered", SOON, || {
         // Of one look: what is delivered between two looks would be in neither.
-        let scrapes = scrapes(&site)?;
+        let scrapes = scrapes(&fixture)?;
         let most = |name: &str| -> Result<u64> {
             let all = scrapes.iter().map(|(_, text)| metrics::sum(text, name, &[])).collect::<Result<Vec<_>>>()?;
             Ok(all.into_iter().max().unwrap_or(0))
@@ -67,16 +67,16 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
         }
         Ok((stored == 0 && delivered > 0).then_some(delivered))
     });
-    let delivered = outcome.with_context(|| stored(&site))?;
-    let voters = of_each(&site, "slimfaas_store_voters")?;
+    let delivered = outcome.with_context(|| stored(&fixture))?;
+    let voters = of_each(&fixture, "slimfaas_store_voters")?;
     report::line(format_args!("{delivered} delivered; the gateways see {voters:?} voters"));
     ensure!(delivered >= accepted.len() as u64, "{delivered} of {} were delivered", accepted.len());
-    site.wait_ready("slimfaas", 3)
+    fixture.wait_ready("slimfaas", 3)
 }
 
 /// The pod that leads the store, as it says itself.
-fn leader(site: &Site) -> Result<Option<String>> {
-    for (name, text) in scrapes(site)? {
+fn leader(fixture: &Fixture) -> Result<Option<String>> {
+    for (name, text) in scrapes(fixture)? {
         if metrics::sum(&text, "slimfaas_store_leads", &[])? == 1 {
             return Ok(Some(name));
         }
@@ -85,14 +85,14 @@ fn leader(site: &Site) -> Result<Option<String>> {
 }
 
 /// One metric of each gateway that answers.
-fn of_each(site: &Site, metric: &str) -> Result<Vec<u64>> {
-    scrapes(site)?.iter().map(|(_, text)| metrics::sum(text, metric, &[])).collect()
+fn of_each(fixture: &Fixture, metric: &str) -> Result<Vec<u64>> {
+    scrapes(fixture)?.iter().map(|(_, text)| metrics::sum(text, metric, &[])).collect()
 }
 
 /// All metrics of each gateway that answers, by its name.
-fn scrapes(site: &Site) -> Result<Vec<(String, String)>> {
+fn scrapes(fixture: &Fixture) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
-    for pod in site.list("pods", "app.kubernetes.io/name=slimfaas")? {
+    for pod in fixture.list("pods", "app.kubernetes.io/name=slimfaas")? {
         let (Some(name), Some(ip)) = (pod["metadata"]["name"].as_str(), pod["status"]["podIP"].as_str()) else {
             continue;
         };
@@ -104,13 +104,13 @@ fn scrapes(site: &Site) -> Result<Vec<(String, String)>> {
 }
 
 /// What each gateway says of the store.
-fn stored(site: &Site) -> String {
+fn stored(fixture: &Fixture) -> String {
     let of_interest = |line: &&str| {
         ["slimfaas_store_", "slimfaas_async_", "slimfaas_function_queue_"].iter().any(|name| line.starts_with(name))
     };
     let lines = |(name, text): (String, String)| {
         std::iter::once(name).chain(text.lines().filter(of_interest).map(str::to_owned)).collect::<Vec<_>>()
     };
-    let all = scrapes(site).into_iter().flatten().flat_map(lines).collect::<Vec<_>>().join("\n");
-    format!("{all}\n{}", site.gateway_logs())
+    let all = scrapes(fixture).into_iter().flatten().flat_map(lines).collect::<Vec<_>>().join("\n");
+    format!("{all}\n{}", fixture.gateway_logs())
 }

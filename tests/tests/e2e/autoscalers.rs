@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::cluster::wait;
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::rights::audit_log;
-use super::site::{Install, Site};
+use super::permissions::audit_log;
 
 /// A call waits for others most of its time, and computes for 3 ms.
 const CALL: &str = "slow?ms=97&cpu_ms=3";
@@ -52,24 +52,24 @@ fn hpa_bursts() -> Result<()> {
 }
 
 fn compare_with_hpa(load: &str, phases: &[Phase]) -> Result<()> {
-    let Some(site) = install(&format!("hpa-{load}"))? else { return Ok(()) };
+    let Some(fixture) = install(&format!("hpa-{load}"))? else { return Ok(()) };
     report::line(
         "| load | scaled by | calls that waited over 1 s | refused | 99th percentile | pod-seconds | changes |",
     );
     let by_demand: &[_] = &[FUNCTION, SLOTS, ("SlimFaas/ReplicasMin", "1"), SCALE];
     for (name, scaled_by, annotations) in [("demand", "SlimFaas", by_demand), ("cpu", "HPA", &by_demand[..3])] {
-        deploy(&site, name, annotations)?;
+        deploy(&fixture, name, annotations)?;
         if scaled_by == "HPA" {
-            site.apply(&example(&site, "fibonacci1", name)?)?;
+            fixture.apply(&example(&fixture, "fibonacci1", name)?)?;
             wait("the autoscaler measures", SOON, || {
-                let metrics = &site.get("hpa", name)?["status"]["currentMetrics"];
+                let metrics = &fixture.get("hpa", name)?["status"]["currentMetrics"];
                 Ok(metrics[0]["resource"]["current"]["averageUtilization"].is_u64().then_some(()))
             })?;
         }
         let start = Utc::now();
-        let calls = runtime()?.block_on(calls(site.address, name, phases));
+        let calls = runtime()?.block_on(calls(fixture.address, name, phases));
         let end = Utc::now();
-        let changes = changes(&site, name)?;
+        let changes = changes(&fixture, name)?;
         let (late, p99, failed) = summary(&calls);
         report::line(format_args!(
             "| {load} | {scaled_by} | {late:.1} % | {} of {} | {p99:.1} s | {:.0} | {} |",
@@ -80,7 +80,7 @@ fn compare_with_hpa(load: &str, phases: &[Phase]) -> Result<()> {
         ));
         changes.iter().for_each(|change| change.show(start));
         failed.first().into_iter().for_each(report::line);
-        site.kubectl(&["delete", "deployment,hpa", name, "--ignore-not-found"])?;
+        fixture.kubectl(&["delete", "deployment,hpa", name, "--ignore-not-found"])?;
     }
     Ok(())
 }
@@ -88,23 +88,23 @@ fn compare_with_hpa(load: &str, phases: &[Phase]) -> Result<()> {
 #[test]
 #[ignore = "a comparison of 10 minutes that needs KEDA: cargo xtask cluster compare keda"]
 fn keda() -> Result<()> {
-    let Some(site) = install("keda")? else { return Ok(()) };
+    let Some(fixture) = install("keda")? else { return Ok(()) };
     let functions = [("fibonacci1", "the HorizontalPodAutoscaler"), ("fibonacci3", "KEDA's HorizontalPodAutoscaler")];
     for (name, autoscaler) in functions {
         let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "45");
-        deploy(&site, name, &[FUNCTION, SLOTS, SCALE, idle])?;
-        site.apply(&example(&site, name, name)?)?;
+        deploy(&fixture, name, &[FUNCTION, SLOTS, SCALE, idle])?;
+        fixture.apply(&example(&fixture, name, name)?)?;
         wait(&format!("{autoscaler} is known"), SOON, || {
-            let status = site.status(name)?;
+            let status = fixture.status(name)?;
             Ok(status["ScaledBy"].as_str().is_some_and(|by| by.starts_with(autoscaler)).then_some(()))
         })?;
     }
     let start = Utc::now();
-    let [first, second] = functions.map(|(name, _)| calls(site.address, name, CHANGING));
+    let [first, second] = functions.map(|(name, _)| calls(fixture.address, name, CHANGING));
     let (first, second) = runtime()?.block_on(async { tokio::join!(first, second) });
     let mut problems = Vec::new();
     for ((name, autoscaler), calls) in functions.into_iter().zip([first, second]) {
-        let changes = changes(&site, name)?;
+        let changes = changes(&fixture, name)?;
         let (late, p99, failed) = summary(&calls);
         let by_gateway = changes.iter().filter(|change| change.by == GATEWAY).count();
         report::line(format_args!(
@@ -126,28 +126,28 @@ fn keda() -> Result<()> {
 }
 
 /// A gateway with room for all calls that wait.
-fn install(test: &str) -> Result<Option<Site>> {
-    let Some(site) = Site::install(test, &Install::default())? else { return Ok(None) };
-    site.kubectl(&["set", "resources", "statefulset/slimfaas", "--limits=memory=2Gi"])?;
-    site.wait_ready("slimfaas", 1)?;
-    Ok(Some(site))
+fn install(test: &str) -> Result<Option<Fixture>> {
+    let Some(fixture) = Fixture::install(test, &Install::default())? else { return Ok(None) };
+    fixture.kubectl(&["set", "resources", "statefulset/slimfaas", "--limits=memory=2Gi"])?;
+    fixture.wait_ready("slimfaas", 1)?;
+    Ok(Some(fixture))
 }
 
 /// Deploys a function with one replica, and waits for it.
-fn deploy(site: &Site, name: &str, annotations: &[(&str, &str)]) -> Result<()> {
+fn deploy(fixture: &Fixture, name: &str, annotations: &[(&str, &str)]) -> Result<()> {
     let workload = Workload { name, replicas: 1, annotations, cpu_request: CPU_REQUEST, ..Workload::default() };
-    site.apply(&workload.yaml())?;
-    site.wait_known(name)?;
-    wait(&format!("{name} is ready"), SOON, || Ok((site.status(name)?["NumberReady"] == 1).then_some(())))
+    fixture.apply(&workload.yaml())?;
+    fixture.wait_known(name)?;
+    wait(&format!("{name} is ready"), SOON, || Ok((fixture.status(name)?["NumberReady"] == 1).then_some(())))
 }
 
 /// The autoscaler of the function `example` in `deploy/examples`, for the function `name`.
-fn example(site: &Site, example: &str, name: &str) -> Result<String> {
+fn example(fixture: &Fixture, example: &str, name: &str) -> Result<String> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy/examples/autoscalers.yaml");
     let manifests = std::fs::read_to_string(file)?;
     let manifest = manifests.split("---\n").find(|manifest| manifest.contains(&format!("{{name: {example}}}")));
     let manifest = manifest.with_context(|| format!("no example for {example}"))?;
-    Ok(manifest.replace(example, name).replace("slimfaas.default", &format!("slimfaas.{}", site.namespace)))
+    Ok(manifest.replace(example, name).replace("slimfaas.default", &format!("slimfaas.{}", fixture.namespace)))
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -163,9 +163,9 @@ async fn calls(address: SocketAddr, function: &str, phases: &[Phase]) -> Vec<Cal
     let request = format!("GET /function/{function}/{CALL} HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n");
     let mut random = Random::new(1);
     let mut gap = |per_second: u32| {
-        let dice = (random.below(1 << 20) + 1) as f64 / f64::from(1 << 20);
+        let rng = (random.below(1 << 20) + 1) as f64 / f64::from(1 << 20);
         // Without calls, longer than any phase.
-        Duration::from_secs_f64((-dice.ln() / f64::from(per_second)).min(1e6))
+        Duration::from_secs_f64((-rng.ln() / f64::from(per_second)).min(1e6))
     };
     let mut calls = JoinSet::new();
     let mut begin = Instant::now();
@@ -228,10 +228,10 @@ fn seconds(time: TimeDelta) -> f64 {
 }
 
 /// All changes of a function that was deployed with one replica, as the API server logged them.
-fn changes(site: &Site, function: &str) -> Result<Vec<Change>> {
+fn changes(fixture: &Fixture, function: &str) -> Result<Vec<Change>> {
     let log = std::fs::read_to_string(audit_log().context("the cluster has no audit log")?)?;
     let mut changes: Vec<Change> = Vec::new();
-    for line in log.lines().filter(|line| line.contains(&site.namespace)) {
+    for line in log.lines().filter(|line| line.contains(&fixture.namespace)) {
         // The last line may be half written.
         let Ok(event) = serde_json::from_str::<Value>(line) else { continue };
         let object = &event["objectRef"];

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report;
 
 use super::cluster::wait;
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::site::{Install, Site};
 
 /// Overrides how many cold starts are measured.
 const COUNT: &str = "SLIMFAAS_E2E_COLD_STARTS";
@@ -23,21 +23,21 @@ const SLOW_START_MS: u32 = 1500;
 
 #[test]
 fn a_cold_start_costs_what_the_cluster_takes_and_little_more() -> Result<()> {
-    let Some(site) = Site::install("cold_starts", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("cold_starts", &Install::default())? else { return Ok(()) };
     let count = std::env::var(COUNT).ok().and_then(|text| text.parse().ok()).unwrap_or(COUNT_DEFAULT);
     let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "1");
     let annotations = [FUNCTION, idle];
     let function = Workload { annotations: &annotations, probe_period: Some(PROBE_PERIOD), ..Workload::default() };
-    site.apply(&function.yaml())?;
-    site.apply(&Workload { name: "slow-starter", start_delay: SLOW_START_MS, ..function }.yaml())?;
-    site.wait_known("fibonacci")?;
-    site.wait_known("slow-starter")?;
+    fixture.apply(&function.yaml())?;
+    fixture.apply(&Workload { name: "slow-starter", start_delay: SLOW_START_MS, ..function }.yaml())?;
+    fixture.wait_known("fibonacci")?;
+    fixture.wait_known("slow-starter")?;
     report::line("a function that listens at once");
-    let early = measure(&site, "fibonacci", count)?;
+    let early = measure(&fixture, "fibonacci", count)?;
     report::line(format_args!("answered before Kubernetes called the pod ready: {early} of {count}"));
     report::line(format_args!("a function that listens {SLOW_START_MS} ms after its container starts"));
     let slow = (count / 4).max(2);
-    let early = measure(&site, "slow-starter", slow)?;
+    let early = measure(&fixture, "slow-starter", slow)?;
     report::line(format_args!("answered before Kubernetes called the pod ready: {early} of {slow}"));
     // The kubelet asks it once in vain and again after its period, or earlier by chance: whenever it brings the pod's
     // status up to date it asks out of turn (`UpdatePodStatus` of its prober).
@@ -46,16 +46,16 @@ fn a_cold_start_costs_what_the_cluster_takes_and_little_more() -> Result<()> {
 }
 
 /// Cold starts one after the other; returns how many were answered before the pod was Ready in Kubernetes' eyes.
-fn measure(site: &Site, name: &str, count: usize) -> Result<usize> {
+fn measure(fixture: &Fixture, name: &str, count: usize) -> Result<usize> {
     let selector = format!("app={name}");
     let mut rows: Vec<Vec<(String, f64)>> = Vec::new();
     let mut before_ready = 0;
     for _ in 0..count {
-        wait("no pod is left", SOON, || Ok(site.list("pods", &selector)?.is_empty().then_some(())))?;
+        wait("no pod is left", SOON, || Ok(fixture.list("pods", &selector)?.is_empty().then_some(())))?;
         let began = Instant::now();
-        let answer = site.call(&format!("/function/{name}/hello/x"))?;
+        let answer = fixture.call(&format!("/function/{name}/hello/x"))?;
         let took = began.elapsed();
-        let pods = site.list("pods", &selector)?;
+        let pods = fixture.list("pods", &selector)?;
         assert_eq!(answer.status, 200);
         let is_ready = pods.iter().any(|pod| {
             let conditions = pod["status"]["conditions"].as_array();

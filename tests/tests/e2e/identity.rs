@@ -14,7 +14,7 @@ use slimfaas_tests::forge::{from_hex, to_hex};
 use slimfaas_tests::report;
 
 use super::cluster::wait;
-use super::site::{SALT, TAG_KEY};
+use super::fixture::{SALT, TAG_KEY};
 use scene::{PATH, Scene};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ fn forged_tags_are_worth_nothing(scene: &Scene) -> Result<()> {
         let bytes = from_hex(text).context("hexadecimal")?;
         Ok(Key::from_secret(bytes.as_slice().try_into()?))
     };
-    let identity = identity_of(secret(SALT)?, &scene.site.namespace, "Deployment", "neighbour");
+    let identity = identity_of(secret(SALT)?, &scene.fixture.namespace, "Deployment", "neighbour");
     let isn = 0x0A0B_0C0D_u32;
     let truth = to_hex(&Tag::sign(identity, isn, secret(TAG_KEY)?).encode());
     let other_key = to_hex(&Tag::sign(identity, isn, Key::from_secret([1; 16])).encode());
@@ -101,7 +101,7 @@ fn killed_agents_leave_no_gap(scene: &mut Scene) -> Result<()> {
 fn without_agents_it_stays(scene: &mut Scene) -> Result<()> {
     let select = |selector: &Value| json!({"spec": {"template": {"spec": {"nodeSelector": selector}}}}).to_string();
     let patch = |scene: &Scene, selector: Value| {
-        scene.site.kubectl(&["patch", "daemonset", "slimfaas-agent", "--patch", &select(&selector)]).map(drop)
+        scene.fixture.kubectl(&["patch", "daemonset", "slimfaas-agent", "--patch", &select(&selector)]).map(drop)
     };
     patch(scene, json!({"nowhere": "yes"}))?;
     wait("no agent runs", SOON, || Ok(scene.agents()?.is_empty().then_some(())))?;
@@ -113,7 +113,7 @@ fn without_agents_it_stays(scene: &mut Scene) -> Result<()> {
         let pod = scene.pod("late", node)?;
         late.push(scene.enter(&pod)?);
     }
-    let by_gateway = format!("get {} /function/private{PATH} -", scene.site.address);
+    let by_gateway = format!("get {} /function/private{PATH} -", scene.fixture.address);
     let direct = format!("get {} {PATH} -", scene.pod("private", 0)?.at(8080));
     for actor in &mut late {
         ensure!((actor.send(&by_gateway)?, actor.send(&direct)?) == ("404".to_owned(), "ignored".to_owned()));

@@ -1,4 +1,4 @@
-//! `deploy/examples/kafka.yaml` as it is, but for the broker's image: the same broker, from this machine's folders.
+//! `deploy/examples/kafka.yaml` as it is, but for the broker's image: the same broker, from this machine's directories.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::tools;
 
 use super::cluster::wait;
-use super::site::{Install, Site, repository};
+use super::fixture::{Fixture, Install, repository};
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -31,48 +31,49 @@ exec "$0" kafka.Kafka /tmp/server.properties
 
 #[test]
 fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
-    let Some(site) = Site::install("kafka", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("kafka", &Install::default())? else { return Ok(()) };
     let read = |path: &str| std::fs::read_to_string(repository().join(path)).with_context(|| path.to_owned());
-    let companion = read("deploy/kustomize/components/kafka/kafka.yaml")?;
-    let companion = companion.replace("slimfaas-kafka:0.1.0", "slimfaas-kafka:dev").replace(", namespace: default", "");
+    let connector = read("deploy/kustomize/components/kafka/kafka.yaml")?;
+    let connector = connector.replace("slimfaas-kafka:0.1.0", "slimfaas-kafka:dev").replace(", namespace: default", "");
     let example = read("deploy/examples/kafka.yaml")?.replace("slimfaas-example:0.1.0", "slimfaas-example:dev");
-    site.apply(&example)?;
-    site.apply(&companion)?;
-    site.kubectl(&["patch", "deployment", "kafka", "--patch", &broker()?.to_string()])?;
-    wait("the broker is ready", SOON, || Ok(is_ready(&site, "kafka")?.then_some(())))?;
-    site.wait_replicas("deployment", "checkout", 0, SOON)?;
+    fixture.apply(&example)?;
+    fixture.apply(&connector)?;
+    fixture.kubectl(&["patch", "deployment", "kafka", "--patch", &broker()?.to_string()])?;
+    wait("the broker is ready", SOON, || Ok(is_ready(&fixture, "kafka")?.then_some(())))?;
+    fixture.wait_replicas("deployment", "checkout", 0, SOON)?;
     let produce = format!(
         "echo '{{\"order\": 7}}' | '{}' org.apache.kafka.tools.ConsoleProducer --bootstrap-server kafka:9092 --topic orders",
         tools::find("kafka")?.display()
     );
     wait("a record is stored", SOON, || {
-        site.kubectl(&["exec", "deployment/kafka", "--", "/bin/sh", "-c", &produce]).map(Some)
+        fixture.kubectl(&["exec", "deployment/kafka", "--", "/bin/sh", "-c", &produce]).map(Some)
     })?;
     let outcome = wait("the function got the record, and its own event", SOON, || {
-        let said = site.kubectl(&["logs", "deployment/checkout"]).unwrap_or_default();
-        let metrics = site.call("/metrics")?.text();
+        let said = fixture.kubectl(&["logs", "deployment/checkout"]).unwrap_or_default();
+        let metrics = fixture.call("/metrics")?.text();
         let delivered = r#"slimfaas_event_deliveries_total{event="com.example.paid",outcome="delivered"}"#;
         Ok(metrics.lines().any(|line| line.starts_with(delivered) && !line.ends_with(" 0")).then_some(said))
     });
     outcome.map(drop).with_context(|| {
-        site.kubectl(&["logs", "deployment/slimfaas-kafka", "--tail=20"]).unwrap_or_default() + &site.gateway_logs()
+        fixture.kubectl(&["logs", "deployment/slimfaas-kafka", "--tail=20"]).unwrap_or_default()
+            + &fixture.gateway_logs()
     })
 }
 
-fn is_ready(site: &Site, name: &str) -> Result<bool> {
-    Ok(site.get("deployment", name)?["status"]["readyReplicas"].as_u64().is_some_and(|ready| ready > 0))
+fn is_ready(fixture: &Fixture, name: &str) -> Result<bool> {
+    Ok(fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64().is_some_and(|ready| ready > 0))
 }
 
 /// What the broker's Deployment needs to run without its image.
 fn broker() -> Result<Value> {
     let program = tools::find("kafka")?;
-    let tools = program.parent().and_then(|bin| bin.parent()).context("it is in a folder")?.display().to_string();
-    let folders = ["/usr", "/bin", "/lib", "/lib64", "/etc", &tools];
+    let tools = program.parent().and_then(|bin| bin.parent()).context("it is in a directory")?.display().to_string();
+    let dirs = ["/usr", "/bin", "/lib", "/lib64", "/etc", &tools];
     let each = |make: fn(usize, &str) -> Value| -> Vec<Value> {
-        folders.iter().enumerate().map(|(at, folder)| make(at, folder)).collect()
+        dirs.iter().enumerate().map(|(at, dir)| make(at, dir)).collect()
     };
-    let volumes = each(|at, folder| json!({"name": format!("v{at}"), "hostPath": {"path": folder}}));
-    let mounts = each(|at, folder| json!({"name": format!("v{at}"), "mountPath": folder, "readOnly": true}));
+    let volumes = each(|at, dir| json!({"name": format!("v{at}"), "hostPath": {"path": dir}}));
+    let mounts = each(|at, dir| json!({"name": format!("v{at}"), "mountPath": dir, "readOnly": true}));
     let container = json!({
         "name": "kafka", "image": "slimfaas-example:dev", "imagePullPolicy": "Never",
         "command": ["/bin/sh", "-euc", BROKER, program.display().to_string()],

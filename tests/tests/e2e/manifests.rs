@@ -83,7 +83,7 @@ impl Namespaces {
         objects.retain(|object| !object["apiVersion"].as_str().is_some_and(|version| version.starts_with(FOREIGN)));
         let list = self.moved(objects);
         fs::write(&file, list.to_string())?;
-        let file = file.to_str().context("a folder with an odd name")?;
+        let file = file.to_str().context("a directory with an odd name")?;
         let taken = self.cluster.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename", file]);
         let taken = taken.with_context(|| name.to_owned())?;
         let count = taken.lines().filter(|line| line.ends_with("serverside-applied (server dry run)")).count();
@@ -104,15 +104,15 @@ impl Drop for Namespaces {
 #[test]
 fn the_api_server_takes_every_kustomization() -> Result<()> {
     let Some((namespaces, renderer)) = Namespaces::create("kustomizations")? else { return Ok(()) };
-    let mut folders: Vec<PathBuf> = Vec::new();
+    let mut dirs: Vec<PathBuf> = Vec::new();
     for overlays in ["kustomize/overlays", "examples/overlays"] {
         let listed = fs::read_dir(deploy().join(overlays))?;
-        folders.extend(listed.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?);
+        dirs.extend(listed.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?);
     }
-    folders.extend([deploy().join("kustomize/base"), deploy().join("examples/base")]);
-    assert!(folders.len() >= 12, "{folders:?}");
-    for folder in folders {
-        namespaces.try_out(&folder.display().to_string(), &renderer.kustomize(&folder)?)?;
+    dirs.extend([deploy().join("kustomize/base"), deploy().join("examples/base")]);
+    assert!(dirs.len() >= 12, "{dirs:?}");
+    for dir in dirs {
+        namespaces.try_out(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
     }
     Ok(())
 }

@@ -7,29 +7,29 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report;
 
 use super::cluster::wait;
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::site::{Install, Site};
 
 const COUNT: usize = 500;
 
 #[test]
 fn five_hundred_functions_at_rest() -> Result<()> {
-    let Some(site) = Site::install("many", &Install::default())? else { return Ok(()) };
-    let empty = usage(&site)?;
+    let Some(fixture) = Fixture::install("many", &Install::default())? else { return Ok(()) };
+    let empty = usage(&fixture)?;
     let names: Vec<String> = (0..COUNT).map(|number| format!("f{number}")).collect();
     let manifests: String =
         names.iter().map(|name| Workload { name, annotations: &[FUNCTION], ..Workload::default() }.yaml()).collect();
-    site.apply(&manifests)?;
+    fixture.apply(&manifests)?;
     let functions = || -> Result<usize> {
-        let list: serde_json::Value = serde_json::from_slice(&site.call("/status-functions")?.body)?;
+        let list: serde_json::Value = serde_json::from_slice(&fixture.call("/status-functions")?.body)?;
         Ok(list.as_array().map_or(0, Vec::len))
     };
     wait("all are known", Duration::from_secs(60), || Ok((functions()? == COUNT).then_some(())))?;
     std::thread::sleep(Duration::from_secs(3));
-    let before = usage(&site)?;
+    let before = usage(&fixture)?;
     let rest = Duration::from_secs(10);
     std::thread::sleep(rest);
-    let after = usage(&site)?;
+    let after = usage(&fixture)?;
 
     // From an annotation to its effect.
     let mut delays = Vec::new();
@@ -38,10 +38,10 @@ fn five_hundred_functions_at_rest() -> Result<()> {
         let patch = format!(
             r#"{{"spec":{{"template":{{"metadata":{{"annotations":{{"SlimFaas/DefaultVisibility":"{visibility}"}}}}}}}}}}"#
         );
-        site.kubectl(&["patch", "deployment", name, "--patch", &patch])?;
+        fixture.kubectl(&["patch", "deployment", name, "--patch", &patch])?;
         // kubectl returns after the API server has taken note, so this is at most what is left.
         let began = Instant::now();
-        while site.status(name)?["Visibility"] != visibility {
+        while fixture.status(name)?["Visibility"] != visibility {
             ensure!(began.elapsed() < Duration::from_secs(5), "no effect in round {round}");
         }
         delays.push(began.elapsed());
@@ -68,8 +68,8 @@ struct Usage {
 }
 
 /// Of the gateway's process, which runs on this machine: found by the pod's name in its environment.
-fn usage(site: &Site) -> Result<Usage> {
-    let namespace = format!("SlimFaas__Namespace={}", site.namespace);
+fn usage(fixture: &Fixture) -> Result<Usage> {
+    let namespace = format!("SlimFaas__Namespace={}", fixture.namespace);
     let is_ours = |pid: &str| {
         let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|variable| variable == namespace.as_bytes())

@@ -7,9 +7,9 @@ use serde_json::json;
 use slimfaas_tests::report;
 
 use super::cluster::wait;
+use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 use super::load::Load;
-use super::site::{Install, Site};
 
 /// How often replicas go from 5 to 1: each time, four pods end under load.
 const ROUNDS: &str = "SLIMFAAS_SCALING_ROUNDS";
@@ -18,17 +18,17 @@ const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
-    let Some(site) = Site::install("demand", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("demand", &Install::default())? else { return Ok(()) };
     // Three quarters of 100 requests a second take 20 ms: more than one of them at a time.
     let annotations =
         [FUNCTION, ("SlimFaas/Scale", r#"{"ReplicaMax": 4}"#), ("SlimFaas/NumberParallelRequestPerPod", "1")];
-    site.apply(&Workload { replicas: 1, annotations: &annotations, ..Workload::default() }.yaml())?;
-    site.wait_known("fibonacci")?;
-    ready(&site, "fibonacci", 1)?;
-    let load = Load::new(site.address, "/function/fibonacci", PER_SECOND);
+    fixture.apply(&Workload { replicas: 1, annotations: &annotations, ..Workload::default() }.yaml())?;
+    fixture.wait_known("fibonacci")?;
+    ready(&fixture, "fibonacci", 1)?;
+    let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);
     let outcome = std::thread::scope(|scope| {
         let clients = load.start(scope);
-        let checked = check_demand(&site);
+        let checked = check_demand(&fixture);
         let outcome = load.stop(clients);
         checked?;
         outcome
@@ -41,8 +41,8 @@ fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
     Ok(())
 }
 
-fn check_demand(site: &Site) -> Result<()> {
-    wait("two replicas", SOON, || Ok((site.status("fibonacci")?["NumberReady"].as_u64() >= Some(2)).then_some(())))?;
+fn check_demand(fixture: &Fixture) -> Result<()> {
+    wait("two replicas", SOON, || Ok((fixture.status("fibonacci")?["NumberReady"].as_u64() >= Some(2)).then_some(())))?;
     // Without metrics it changes nothing itself, so what changes is the gateway's doing.
     let autoscaler = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "fibonacci"},
@@ -52,29 +52,29 @@ fn check_demand(site: &Site) -> Result<()> {
             "metrics": [{"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}],
         },
     });
-    site.apply(&autoscaler.to_string())?;
+    fixture.apply(&autoscaler.to_string())?;
     wait("the gateway sees the autoscaler", SOON, || {
-        let status = site.status("fibonacci")?;
+        let status = fixture.status("fibonacci")?;
         Ok((status["ScaledBy"] == "the HorizontalPodAutoscaler fibonacci").then_some(()))
     })?;
-    site.kubectl(&["scale", "deployment/fibonacci", "--replicas=1"])?;
-    site.wait_replicas("deployment", "fibonacci", 1, SOON)?;
+    fixture.kubectl(&["scale", "deployment/fibonacci", "--replicas=1"])?;
+    fixture.wait_replicas("deployment", "fibonacci", 1, SOON)?;
     std::thread::sleep(Duration::from_secs(5));
-    let status = site.status("fibonacci")?;
+    let status = fixture.status("fibonacci")?;
     ensure!(status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1), "{status}");
     Ok(())
 }
 
 #[test]
 fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
-    let Some(site) = Site::install("steps", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("steps", &Install::default())? else { return Ok(()) };
     let rounds = std::env::var(ROUNDS).map_or(Ok(4), |rounds| rounds.parse()).context(ROUNDS)?;
     // Its metric is what the other function follows.
     let dial = [FUNCTION, ("SlimFaas/ReplicasMin", "1")];
-    site.apply(&Workload { name: "dial", replicas: 1, annotations: &dial, ..Workload::default() }.yaml())?;
-    site.wait_known("dial")?;
-    ready(&site, "dial", 1)?;
-    let pods = site.list("pods", "app=dial")?;
+    fixture.apply(&Workload { name: "dial", replicas: 1, annotations: &dial, ..Workload::default() }.yaml())?;
+    fixture.wait_known("dial")?;
+    ready(&fixture, "dial", 1)?;
+    let pods = fixture.list("pods", "app=dial")?;
     let address = pods.first().and_then(|pod| pod["status"]["podIP"].as_str()).context("the pod has no address")?;
     let at_once =
         json!({"StabilizationWindowSeconds": 0, "Policies": [{"Type": "Pods", "Value": 4, "PeriodSeconds": 1}]});
@@ -85,13 +85,13 @@ fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
         "Behavior": {"ScaleUp": at_once, "ScaleDown": at_once},
     });
     let annotations = [FUNCTION, ("SlimFaas/Scale", &*scale.to_string())];
-    site.apply(&Workload { replicas: 1, annotations: &annotations, ..Workload::default() }.yaml())?;
-    site.wait_known("fibonacci")?;
-    ready(&site, "fibonacci", 1)?;
-    let load = Load::new(site.address, "/function/fibonacci", PER_SECOND);
+    fixture.apply(&Workload { replicas: 1, annotations: &annotations, ..Workload::default() }.yaml())?;
+    fixture.wait_known("fibonacci")?;
+    ready(&fixture, "fibonacci", 1)?;
+    let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);
     let outcome = std::thread::scope(|scope| {
         let clients = load.start(scope);
-        let stepped = (0..rounds).try_for_each(|_: u32| step(&site, 5).and_then(|()| step(&site, 1)));
+        let stepped = (0..rounds).try_for_each(|_: u32| step(&fixture, 5).and_then(|()| step(&fixture, 1)));
         let outcome = load.stop(clients);
         stepped?;
         outcome
@@ -107,14 +107,14 @@ fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
     Ok(())
 }
 
-fn step(site: &Site, replicas: u32) -> Result<()> {
-    let answer = site.call(&format!("/function/dial/load?value={replicas}"))?;
+fn step(fixture: &Fixture, replicas: u32) -> Result<()> {
+    let answer = fixture.call(&format!("/function/dial/load?value={replicas}"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
-    ready(site, "fibonacci", replicas)
+    ready(fixture, "fibonacci", replicas)
 }
 
-fn ready(site: &Site, name: &str, replicas: u32) -> Result<()> {
+fn ready(fixture: &Fixture, name: &str, replicas: u32) -> Result<()> {
     wait(&format!("{replicas} replicas of {name}"), SOON, || {
-        Ok((site.status(name)?["NumberReady"] == replicas).then_some(()))
+        Ok((fixture.status(name)?["NumberReady"] == replicas).then_some(()))
     })
 }

@@ -9,8 +9,8 @@ use slimfaas_tests::manifests::{deploy, objects};
 use slimfaas_tests::{http1, metrics};
 
 use super::cluster::{Cluster, wait};
+use super::fixture::Fixture;
 use super::functions::Workload;
-use super::site::Site;
 
 const SOON: Duration = Duration::from_secs(60);
 /// Three gateways, one after the other, each ready at its second probe.
@@ -22,14 +22,14 @@ fn gateways_of_the_originals_manifest_form_one_store() -> Result<()> {
     let namespace = format!("e2e-switching-{}", std::process::id());
     cluster.kubectl(&["create", "namespace", &namespace])?;
     // From here on it is removed whatever happens.
-    let mut site = Site { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
-    site.apply(&role(&site.namespace)?)?;
-    site.apply(include_str!("switching.yaml"))?;
+    let mut fixture = Fixture { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
+    fixture.apply(&role(&fixture.namespace)?)?;
+    fixture.apply(include_str!("switching.yaml"))?;
     let ready = wait("three ready gateways", ORDERED, || {
-        Ok((site.get("statefulset", "slimfaas")?["status"]["readyReplicas"] == 3).then_some(()))
+        Ok((fixture.get("statefulset", "slimfaas")?["status"]["readyReplicas"] == 3).then_some(()))
     });
-    ready.with_context(|| logs(&site))?;
-    let gateways = gateways(&site)?;
+    ready.with_context(|| logs(&fixture))?;
+    let gateways = gateways(&fixture)?;
     ensure!(gateways.len() == 3, "{gateways:?}");
     let united = wait("three gateways with one store", SOON, || {
         let mut leaders = 0;
@@ -42,16 +42,16 @@ fn gateways_of_the_originals_manifest_form_one_store() -> Result<()> {
         }
         Ok((leaders == 1).then_some(()))
     });
-    united.with_context(|| logs(&site))?;
+    united.with_context(|| logs(&fixture))?;
 
-    site.address = gateways[0];
-    site.apply(&Workload::default().yaml())?;
-    site.wait_known("fibonacci")?;
+    fixture.address = gateways[0];
+    fixture.apply(&Workload::default().yaml())?;
+    fixture.wait_known("fibonacci")?;
     for gateway in &gateways {
         assert_eq!(http1::post(*gateway, "/async-function/fibonacci/hello/x", b"")?.status, 202);
     }
-    assert_eq!(site.call("/function/fibonacci/hello/x")?.status, 200);
-    assert_eq!(site.call("/job/report")?.status, 200, "the ConfigMap's jobs are known");
+    assert_eq!(fixture.call("/function/fibonacci/hello/x")?.status, 200);
+    assert_eq!(fixture.call("/job/report")?.status, 200, "the ConfigMap's jobs are known");
     Ok(())
 }
 
@@ -65,14 +65,14 @@ fn role(namespace: &str) -> Result<String> {
     Ok(json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())
 }
 
-fn gateways(site: &Site) -> Result<Vec<SocketAddr>> {
+fn gateways(fixture: &Fixture) -> Result<Vec<SocketAddr>> {
     let address = |pod: &Value| -> Result<SocketAddr> {
         let ip = pod["status"]["podIP"].as_str().context("a ready pod has an address")?;
         Ok(SocketAddr::new(ip.parse()?, 5000))
     };
-    site.list("pods", "app=slimfaas")?.iter().map(address).collect()
+    fixture.list("pods", "app=slimfaas")?.iter().map(address).collect()
 }
 
-fn logs(site: &Site) -> String {
-    site.kubectl(&["logs", "--selector=app=slimfaas", "--tail=100", "--prefix"]).unwrap_or_default()
+fn logs(fixture: &Fixture) -> String {
+    fixture.kubectl(&["logs", "--selector=app=slimfaas", "--tail=100", "--prefix"]).unwrap_or_default()
 }

@@ -22,7 +22,7 @@ const ATTACKER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
 /// `f` and `g`, which subscribe to `e`, and a store.
-fn gateway<'a>(backend: &Backend, folder: &Scratch) -> Fixed<'a> {
+fn gateway<'a>(backend: &Backend, dir: &Scratch) -> Fixed<'a> {
     let once = json!({"HttpTimeout": 10, "TimeoutRetries": [], "HttpStatusRetries": []});
     let configuration = json!({"DefaultAsync": once, "DefaultPublish": once}).to_string();
     let annotations: Value = json!({"SlimFaas/Configuration": configuration, "SlimFaas/SubscribeEvents": "e"});
@@ -30,10 +30,10 @@ fn gateway<'a>(backend: &Backend, folder: &Scratch) -> Fixed<'a> {
     Fixed::new()
         .function("f", &url, &annotations)
         .function("g", &url, &annotations)
-        .set("SlimFaas__Store__Directory", folder.path().display())
+        .set("SlimFaas__Store__Directory", dir.path().display())
 }
 
-/// Starts, and waits for the store and the folders, which follow a moment after the port.
+/// Starts, and waits for the store and the directories, which follow a moment after the port.
 fn start(fixed: Fixed<'_>) -> Result<Gateway> {
     let gateway = fixed.start()?;
     eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
@@ -59,32 +59,31 @@ fn check(answer: Result<Answer>, status: u16) {
     assert_eq!(answer.status, status, "{}{}", answer.head, answer.text());
 }
 
-fn body_files(folder: &Scratch) -> Result<usize> {
-    Ok(std::fs::read_dir(folder.path().join("bodies"))?.count())
+fn body_files(dir: &Scratch) -> Result<usize> {
+    Ok(std::fs::read_dir(dir.path().join("bodies"))?.count())
 }
 
 #[test]
 fn announced_uploads_do_not_block_others() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let limited = gateway(&backend, &folder)
-        .set("SlimFaas__Queue__Bytes", "8MiB")
-        .set("SlimFaas__Queue__BytesPerFunction", "4MiB");
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let limited =
+        gateway(&backend, &dir).set("SlimFaas__Queue__Bytes", "8MiB").set("SlimFaas__Queue__BytesPerFunction", "4MiB");
     let gateway = start(limited)?;
     let attack: Vec<_> = (0..8).map(|_| begin(ATTACKER, &gateway, "/async-function/f/x", MIB, 300)).collect();
-    eventually("the uploads have begun", LIMIT, || Ok((body_files(&folder)? >= 8).then_some(())))?;
+    eventually("the uploads have begun", LIMIT, || Ok((body_files(&dir)? >= 8).then_some(())))?;
     for client in [OTHER, ATTACKER] {
         for (target, bytes) in [("/async-function/f/x", 100), ("/async-function/g/x", MIB)] {
             check(post(client, &gateway, target, bytes), 202);
         }
     }
     drop(attack);
-    eventually("nothing is left", LIMIT, || Ok((body_files(&folder)? == 0).then_some(())))
+    eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
 }
 
 #[test]
 fn unfinished_uploads_give_way_and_leave_nothing() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = start(gateway(&backend, &folder).set("SlimFaas__Queue__Bytes", "4MiB"))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = start(gateway(&backend, &dir).set("SlimFaas__Queue__Bytes", "4MiB"))?;
     let part = MIB + 100_000;
     let begin = |_| begin(ATTACKER, &gateway, "/async-function/f/x", part + 1, part);
     let mut attack = (0..3).map(begin).collect::<Result<Vec<_>>>()?;
@@ -100,9 +99,9 @@ fn unfinished_uploads_give_way_and_leave_nothing() -> Result<()> {
     });
     let refused = refused.context("no upload was refused")?;
     assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{}", refused.text());
-    eventually("its file is gone", LIMIT, || Ok((body_files(&folder)? == 2).then_some(())))?;
+    eventually("its file is gone", LIMIT, || Ok((body_files(&dir)? == 2).then_some(())))?;
     drop(attack);
-    eventually("nothing is left", LIMIT, || Ok((body_files(&folder)? == 0).then_some(())))
+    eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
 }
 
 /// Unfinished requests of one HTTP/2 connection. Dropped, they end.
@@ -131,8 +130,8 @@ async fn unfinished(gateway: SocketAddr, target: &str, count: usize, bytes: usiz
 #[test]
 fn unfinished_requests_fit_the_memory_and_let_others_through() -> Result<()> {
     const BUFFERED: u64 = 8 << 20;
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = start(gateway(&backend, &folder).set("SlimFaas__Limits__BufferedBytes", BUFFERED))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = start(gateway(&backend, &dir).set("SlimFaas__Limits__BufferedBytes", BUFFERED))?;
     check(post(OTHER, &gateway, "/async-function/f/x", 100), 202);
     let before = gateway.peak_memory()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -186,8 +185,8 @@ fn no_body_is_read_for_a_job_that_the_caller_cannot_run() -> Result<()> {
 
 #[test]
 fn slow_event_bodies_take_no_place_from_other_publishers() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = start(gateway(&backend, &folder).set("SlimFaas__Events__AtOnce", 3))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = start(gateway(&backend, &dir).set("SlimFaas__Events__AtOnce", 3))?;
     let attack = (0..5).map(|_| begin(ATTACKER, &gateway, "/publish-event/e", 100, 1)).collect::<Result<Vec<_>>>()?;
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="body_memory""#]);
     eventually("they are being read", LIMIT, || Ok((used()? >= 5 * 16 * 1024).then_some(())))?;
@@ -202,8 +201,8 @@ fn slow_event_bodies_take_no_place_from_other_publishers() -> Result<()> {
 #[test]
 fn large_events_leave_room_for_those_of_others() -> Result<()> {
     for (trusted, status) in [("127.0.0.0/8", 204), ("10.0.0.1", 429)] {
-        let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-        let limited = gateway(&backend, &folder)
+        let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+        let limited = gateway(&backend, &dir)
             .set("SlimFaas__Events__MemoryBytes", 1000)
             .set("SlimFaas__Events__FileBytes", 1_000_000)
             .set("SlimFaas__TrustedProxies", trusted);
@@ -236,21 +235,21 @@ fn event_bodies_of_a_killed_gateway_are_removed() -> Result<()> {
         let fixed = Fixed::new().function("f", format!("http://{}", backend.address), &annotations);
         start(fixed.set("TMPDIR", temporary.path().display()))
     };
-    let folders = || -> Result<Vec<_>> {
+    let dirs = || -> Result<Vec<_>> {
         let entries = std::fs::read_dir(temporary.path())?;
         Ok(entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<_>>()?)
     };
     let first = start()?;
     let _unfinished = begin(ATTACKER, &first, "/publish-event/e", 100_001, 100_000)?;
-    let folder = folders()?.pop().context("no folder")?;
-    eventually("it is in a file", LIMIT, || Ok((std::fs::read_dir(&folder)?.count() == 1).then_some(())))?;
+    let dir = dirs()?.pop().context("no directory")?;
+    eventually("it is in a file", LIMIT, || Ok((std::fs::read_dir(&dir)?.count() == 1).then_some(())))?;
     // Dropping a gateway is a kill -9.
     drop(first);
-    ensure!(folder.exists());
+    ensure!(dir.exists());
     let second = start()?;
     let third = start()?;
-    ensure!(!folder.exists(), "{} is still there", folder.display());
-    assert_eq!(folders()?.len(), 2, "those of running gateways stay");
+    ensure!(!dir.exists(), "{} is still there", dir.display());
+    assert_eq!(dirs()?.len(), 2, "those of running gateways stay");
     for gateway in [second, third] {
         check(post(OTHER, &gateway, "/publish-event/e", 100_000), 204);
     }
@@ -263,10 +262,9 @@ fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
         let fails = request.target() == "/fails";
         if fails { keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n") } else { ok("done") }
     })?;
-    let folder = Scratch::new("store")?;
-    let limited = gateway(&backend, &folder)
-        .set("SlimFaas__Queue__BytesPerFunction", "1MiB")
-        .set("SlimFaas__Queue__Bytes", "4MiB");
+    let dir = Scratch::new("store")?;
+    let limited =
+        gateway(&backend, &dir).set("SlimFaas__Queue__BytesPerFunction", "1MiB").set("SlimFaas__Queue__Bytes", "4MiB");
     let gateway = start(limited)?;
     let metric = |name| gateway.metric(name, &[r#"function="f""#]);
     for number in 1..=60 {

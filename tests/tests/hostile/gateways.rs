@@ -71,15 +71,15 @@ impl Cluster {
     /// Starts a gateway as the original's manifest does: without a word about keys or peers.
     fn start_gateway(&self, number: u8) -> Result<Server> {
         let (name, address) = (format!("slimfaas-{number}"), self.address(number));
-        let folder = self.scratch.path().join(&name);
-        std::fs::create_dir(&folder)?;
+        let dir = self.scratch.path().join(&name);
+        std::fs::create_dir(&dir)?;
         let mut command = Command::new(tools::gateway_binary()?);
         command.env_clear().env("NO_COLOR", "1").arg("gateway");
         command.env("KUBECONFIG", self.scratch.path().join("kubeconfig")).env("NAMESPACE", NAMESPACE);
-        command.env("HOSTNAME", &name).env("SlimData__Directory", folder.join("database"));
+        command.env("HOSTNAME", &name).env("SlimData__Directory", dir.join("database"));
         command.env("SlimFaas__Listen__Address", address.ip().to_string());
         command.env("SLIMFAAS_PORTS", self.http.to_string()).env("SlimFaas__Peer__Port", self.peer.to_string());
-        Server::start(&name, &mut command, address, &folder)
+        Server::start(&name, &mut command, address, &dir)
     }
 }
 

@@ -201,7 +201,7 @@ fn web_pages_cannot_use_the_gateway_of_a_laptop() -> Result<()> {
 }
 
 #[test]
-fn pages_have_no_rights_of_the_pod_that_shows_them() -> Result<()> {
+fn pages_have_no_permissions_of_the_pod_that_shows_them() -> Result<()> {
     // As a cluster's gateway, which serves pages of any origin.
     let gateway = start(&[("SlimFaas__CorsAllowOrigin", "*")])?;
     let port = gateway.address.port().to_string();
@@ -224,7 +224,7 @@ fn pages_have_no_rights_of_the_pod_that_shows_them() -> Result<()> {
         assert!(answer.starts_with("HTTP/1.1 403 "), "{method} {path}: {answer}");
         assert!(answer.contains("SlimFaas__CorsAllowOrigin"), "{answer}");
     }
-    // No page of another origin reads stored requests, whatever it shows.
+    // No page of another origin reads queued requests, whatever it shows.
     let preflight =
         format!("{PAGE}Access-Control-Request-Method: GET\r\nAccess-Control-Request-Headers: authorization\r\n");
     for (method, headers) in [("OPTIONS", preflight.as_str()), ("GET", PAGE)] {

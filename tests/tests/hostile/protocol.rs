@@ -109,16 +109,16 @@ fn chunked_body_arrives_whatever_the_method() -> Result<()> {
 
 #[test]
 fn callback_ends_only_requests_of_its_function() -> Result<()> {
-    let (backend, folder) =
+    let (backend, dir) =
         (Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?, Scratch::new("store")?);
     let token = "hostile-hostile-hostile-hostile-hostile";
-    std::fs::write(folder.path().join("token"), token)?;
+    std::fs::write(dir.path().join("token"), token)?;
     let url = format!("http://{}", backend.address);
     let gateway = Fixed::new()
         .function("f", &url, &json!({}))
         .function("g", &url, &json!({}))
-        .set("SlimFaas__Store__Directory", folder.path().display())
-        .set("SlimFaas__AdminTokenFile", folder.path().join("token").display())
+        .set("SlimFaas__Store__Directory", dir.path().display())
+        .set("SlimFaas__AdminTokenFile", dir.path().join("token").display())
         .start()?;
     let accepted = http1::post(gateway.address, "/async-function/g/x", b"")?;
     let id = accepted.header("slimfaas-element-id").context("an id")?;

@@ -22,14 +22,12 @@ fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
     // The kernel accepts connections; nothing answers.
     let silent = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", silent.local_addr()?);
-    let folder = Scratch::new("scrapes")?;
+    let dir = Scratch::new("scrapes")?;
     let one_at_a_time = json!({"SlimFaas/NumberParallelRequest": "1"});
     let names = || (0..FUNCTIONS).map(|number| format!("f{number}"));
     let gateway = names().fold(Fixed::new(), |gateway, name| gateway.function(&name, &url, &one_at_a_time));
-    let gateway = gateway
-        .set("SlimFaas__TrafficThreads", 1)
-        .set("SlimFaas__Store__Directory", folder.path().display())
-        .start()?;
+    let gateway =
+        gateway.set("SlimFaas__TrafficThreads", 1).set("SlimFaas__Store__Directory", dir.path().display()).start()?;
     let address = gateway.address;
     eventually("ready", READY, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
     for target in names().chain(names()).map(|name| format!("/async-function/{name}/x")) {

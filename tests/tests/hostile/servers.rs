@@ -67,13 +67,13 @@ const RULES: &[RuleSet] = &[
 
 #[test]
 fn no_private_file_is_served_by_any_server() -> Result<()> {
-    let folder = Scratch::new("servers")?;
+    let dir = Scratch::new("servers")?;
     for file in FILES {
-        let path = folder.path().join("www").join(&file[1..]);
-        std::fs::create_dir_all(path.parent().context("a file has a folder")?)?;
+        let path = dir.path().join("www").join(&file[1..]);
+        std::fs::create_dir_all(path.parent().context("a file has a directory")?)?;
         std::fs::write(path, file)?;
     }
-    let servers = match start_servers(folder.path()) {
+    let servers = match start_servers(dir.path()) {
         Ok(servers) => servers,
         Err(missing) => {
             require::skip_or_fail("hostile", "servers", format_args!("{missing:#}"));
@@ -182,7 +182,7 @@ fn odd_path(random: &mut Random) -> String {
     }
     for name in file.split('/').skip(1) {
         while is_odd(random) {
-            // Into some folders and out of them, now and then out of one more.
+            // Into some directories and out of them, now and then out of one more.
             let names = 1 + random.below(2);
             for _ in 0..names {
                 path += separator(random);
@@ -210,8 +210,8 @@ fn odd_path(random: &mut Random) -> String {
 }
 
 /// One of each kind, all with the same files. The error: something is not installed.
-fn start_servers(folder: &Path) -> Result<Vec<(&'static str, Server)>> {
-    let www = folder.join("www");
+fn start_servers(dir: &Path) -> Result<Vec<(&'static str, Server)>> {
+    let www = dir.join("www");
     let script = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/hostile/servers").join(name);
     let (nginx, node, python) = (program("nginx")?, program("node")?, program("python3")?);
     let go = tools::find("fileserver")?;
@@ -220,14 +220,14 @@ fn start_servers(folder: &Path) -> Result<Vec<(&'static str, Server)>> {
         let port = claim_ports(1)?;
         let mut command = Command::new(program);
         arguments(port, &mut command);
-        servers.push((name, Server::start(name, &mut command, loopback(port), folder)?));
+        servers.push((name, Server::start(name, &mut command, loopback(port), dir)?));
         Ok(())
     };
-    let configuration = folder.join("nginx.conf");
+    let configuration = dir.join("nginx.conf");
     start("nginx", &nginx, &|port, command| {
         let text = nginx_configuration(port);
-        std::fs::write(&configuration, text).expect("the folder is ours");
-        command.args(["-e", "stderr", "-p"]).arg(folder).arg("-c").arg(&configuration);
+        std::fs::write(&configuration, text).expect("the directory is ours");
+        command.args(["-e", "stderr", "-p"]).arg(dir).arg("-c").arg(&configuration);
     })?;
     start("go", &go, &|port, command| {
         command.arg(loopback(port).to_string()).arg(&www);
@@ -243,14 +243,14 @@ fn start_servers(folder: &Path) -> Result<Vec<(&'static str, Server)>> {
     Ok(servers)
 }
 
-/// Without anything that needs another folder or user than the test's.
+/// Without anything that needs another directory or user than the test's.
 fn nginx_configuration(port: u16) -> String {
-    let folders: String =
+    let dirs: String =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name}; ")).concat();
     format!(
         "daemon off; master_process off; pid nginx.pid; error_log stderr crit;\n\
          events {{ worker_connections 512; }}\n\
-         http {{ {folders} access_log off; keepalive_requests 1000000;\n\
+         http {{ {dirs} access_log off; keepalive_requests 1000000;\n\
          server {{ listen 127.0.0.1:{port}; root www; }} }}\n"
     )
 }
@@ -258,7 +258,7 @@ fn nginx_configuration(port: u16) -> String {
 /// On the path, or among an administrator's programs.
 fn program(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-    let found = folders.map(|folder| folder.join(name)).find(|program| program.is_file());
+    let dirs = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+    let found = dirs.map(|dir| dir.join(name)).find(|program| program.is_file());
     found.with_context(|| format!("{name} is not installed: cargo xtask ci installs it"))
 }

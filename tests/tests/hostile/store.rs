@@ -1,4 +1,4 @@
-//! Files of the store that are damaged, missing or in use: what is stored is not lost without a word, and functions are
+//! Files of the store that are corrupt, missing or in use: what is stored is not lost without a word, and functions are
 //! served all the same.
 
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -14,14 +14,14 @@ use slimfaas_tests::process::Scratch;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-const BODY: &str = "a stored request that must not be lost";
+const BODY: &str = "a queued request that must not be lost";
 
 /// A gateway with a function that fails, so that every asynchronous call of it waits for its next try.
-fn gateway(backend: &Backend, folder: &Path) -> Result<Gateway> {
+fn gateway(backend: &Backend, dir: &Path) -> Result<Gateway> {
     let calls = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [86400], "HttpStatusRetries": [500]}});
     Fixed::new()
         .function("f", format!("http://{}", backend.address), &json!({"SlimFaas/Configuration": calls.to_string()}))
-        .set("SlimFaas__Store__Directory", folder.display())
+        .set("SlimFaas__Store__Directory", dir.display())
         .start()
 }
 
@@ -37,7 +37,7 @@ fn enqueue(gateway: &Gateway, body: &[u8]) -> Result<u16> {
 }
 
 fn wait_for_retries(gateway: &Gateway, count: u64) -> Result<()> {
-    eventually("stored requests that wait for their next try", LIMIT, || {
+    eventually("queued requests that wait for their next try", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_queue_retry_pending_items", &[])? == count).then_some(()))
     })
 }
@@ -49,7 +49,7 @@ fn check_impaired(gateway: &Gateway) -> Result<()> {
     assert_eq!(enqueue(gateway, b"more")?, 503);
     let ready = gateway.get("/ready")?;
     assert_eq!(ready.status, 200, "functions get their traffic");
-    assert!(ready.text().contains("the store is damaged"), "{}", ready.text());
+    assert!(ready.text().contains("the store is corrupt"), "{}", ready.text());
     assert_eq!(gateway.metric("slimfaas_store_damaged", &[])?, 1);
     Ok(())
 }
@@ -57,17 +57,17 @@ fn check_impaired(gateway: &Gateway) -> Result<()> {
 #[test]
 fn a_missing_database_is_named_and_nothing_is_forgotten() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let folder = scratch.path().join("store");
+    let dir = scratch.path().join("store");
     for missing in ["store.redb", "store.log"] {
-        let first = gateway(&backend, &folder)?;
+        let first = gateway(&backend, &dir)?;
         if missing == "store.redb" {
             assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
         }
         wait_for_retries(&first, 1)?;
         drop(first);
-        let (file, aside) = (folder.join(missing), scratch.path().join("aside"));
+        let (file, aside) = (dir.join(missing), scratch.path().join("aside"));
         std::fs::rename(&file, &aside)?;
-        let without = gateway(&backend, &folder)?;
+        let without = gateway(&backend, &dir)?;
         check_impaired(&without)?;
         let log = without.log();
         let expected = format!("{} is missing", file.display());
@@ -76,7 +76,7 @@ fn a_missing_database_is_named_and_nothing_is_forgotten() -> Result<()> {
         assert!(!file.exists(), "nothing was put in its place");
         std::fs::rename(&aside, &file)?;
     }
-    wait_for_retries(&gateway(&backend, &folder)?, 1)
+    wait_for_retries(&gateway(&backend, &dir)?, 1)
 }
 
 /// The files that the log says are to be moved away.
@@ -87,30 +87,30 @@ fn to_move(log: &str) -> Result<Vec<PathBuf>> {
 }
 
 #[test]
-fn the_advice_for_a_damaged_store_works_to_the_letter() -> Result<()> {
+fn the_advice_for_a_corrupt_store_works_to_the_letter() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let folder = scratch.path().join("store");
-    let first = gateway(&backend, &folder)?;
+    let dir = scratch.path().join("store");
+    let first = gateway(&backend, &dir)?;
     assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
     wait_for_retries(&first, 1)?;
     drop(first);
-    let log = damage(&folder)?;
-    let damaged = gateway(&backend, &folder)?;
-    check_impaired(&damaged)?;
-    let said = damaged.log();
-    assert!(said.contains(&format!("{} is damaged", log.display())), "{said}");
-    drop(damaged);
+    let log = corruption(&dir)?;
+    let corrupt = gateway(&backend, &dir)?;
+    check_impaired(&corrupt)?;
+    let said = corrupt.log();
+    assert!(said.contains(&format!("{} is corrupt", log.display())), "{said}");
+    drop(corrupt);
     let files = to_move(&said)?;
     for (number, file) in files.iter().enumerate() {
         std::fs::rename(file, scratch.path().join(format!("moved-{number}")))?;
     }
-    let empty = gateway(&backend, &folder)?;
+    let empty = gateway(&backend, &dir)?;
     eventually("asynchronous calls are stored again", LIMIT, || Ok((enqueue(&empty, b"new")? == 202).then_some(())))
 }
 
-/// Flips a bit of the stored request.
-fn damage(folder: &Path) -> Result<PathBuf> {
-    let log = folder.join("store.log");
+/// Flips a bit of the queued request.
+fn corruption(dir: &Path) -> Result<PathBuf> {
+    let log = dir.join("store.log");
     let bytes = std::fs::read(&log)?;
     let at =
         bytes.windows(BODY.len()).position(|window| window == BODY.as_bytes()).context("the body is in the log")?;
@@ -120,14 +120,14 @@ fn damage(folder: &Path) -> Result<PathBuf> {
 
 /// On Kubernetes a single gateway has a peer port too, and may get peers at any time.
 #[test]
-fn a_damaged_store_does_not_stop_a_gateway_that_waits_for_peers() -> Result<()> {
+fn a_corrupt_store_does_not_stop_a_gateway_that_waits_for_peers() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let (folder, key) = (scratch.path().join("store"), scratch.path().join("key"));
+    let (dir, key) = (scratch.path().join("store"), scratch.path().join("key"));
     std::fs::write(&key, "a key of a test, which everybody may know\n")?;
     let port = claim_ports(1)?;
     let start = || {
         Fixed::at(backend.address)
-            .set("SlimFaas__Store__Directory", folder.display())
+            .set("SlimFaas__Store__Directory", dir.display())
             .set("SlimFaas__Hostname", "node-0")
             .set("SlimFaas__Peer__KeyFile", key.display())
             .set("SlimFaas__Peer__Port", port)
@@ -140,25 +140,25 @@ fn a_damaged_store_does_not_stop_a_gateway_that_waits_for_peers() -> Result<()> 
     let first = start()?;
     ready(&first)?;
     assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
-    // Damage in the last write looks like an interrupted write, so two more follow.
+    // Corruption in the last write looks like an interrupted write, so two more follow.
     assert_eq!((enqueue(&first, b"x")?, enqueue(&first, b"x")?), (202, 202));
     drop(first);
-    damage(&folder)?;
-    let damaged = start()?;
-    assert!(ready(&damaged)?.text().contains("the store is damaged"));
-    assert_eq!(damaged.get("/function/f/hello")?.text(), "served");
+    corruption(&dir)?;
+    let corrupt = start()?;
+    assert!(ready(&corrupt)?.text().contains("the store is corrupt"));
+    assert_eq!(corrupt.get("/function/f/hello")?.text(), "served");
     Ok(())
 }
 
 #[test]
 fn a_second_gateway_with_the_same_store_says_so_once() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let folder = scratch.path().join("store");
-    let first = gateway(&backend, &folder)?;
+    let dir = scratch.path().join("store");
+    let first = gateway(&backend, &dir)?;
     // It listens a moment before it opens its store.
     assert_eq!(enqueue(&first, b"x")?, 202);
     let expected = "is already open in another process";
-    let said = match gateway(&backend, &folder) {
+    let said = match gateway(&backend, &dir) {
         Err(error) => format!("{error:#}"),
         Ok(second) => eventually("its end", LIMIT, || {
             let said = second.log();
@@ -169,14 +169,14 @@ fn a_second_gateway_with_the_same_store_says_so_once() -> Result<()> {
     Ok(())
 }
 
-/// Every file and folder that others may read or change.
-fn open_to_others(folder: &Path, found: &mut Vec<String>) -> Result<()> {
-    let mode = std::fs::metadata(folder)?.permissions().mode();
+/// Every file and directory that others may read or change.
+fn open_to_others(dir: &Path, found: &mut Vec<String>) -> Result<()> {
+    let mode = std::fs::metadata(dir)?.permissions().mode();
     if mode & 0o077 != 0 {
-        found.push(format!("{} {mode:o}", folder.display()));
+        found.push(format!("{} {mode:o}", dir.display()));
     }
-    if folder.is_dir() {
-        for entry in std::fs::read_dir(folder)? {
+    if dir.is_dir() {
+        for entry in std::fs::read_dir(dir)? {
             open_to_others(&entry?.path(), found)?;
         }
     }
@@ -197,20 +197,20 @@ fn open_up(path: &Path) -> Result<()> {
 #[test]
 fn stored_requests_are_for_the_gateways_user_alone() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let folder = scratch.path().join("store");
-    let first = gateway(&backend, &folder)?;
+    let dir = scratch.path().join("store");
+    let first = gateway(&backend, &dir)?;
     assert_eq!(enqueue(&first, &vec![b'x'; 300_000])?, 202);
     wait_for_retries(&first, 1)?;
     let check = || -> Result<()> {
         let mut found = Vec::new();
-        open_to_others(&folder, &mut found)?;
+        open_to_others(&dir, &mut found)?;
         assert!(found.is_empty(), "{found:?}");
         Ok(())
     };
     check()?;
     drop(first);
-    open_up(&folder)?;
-    let second = gateway(&backend, &folder)?;
+    open_up(&dir)?;
+    let second = gateway(&backend, &dir)?;
     wait_for_retries(&second, 1)?;
     check()
 }

@@ -1,4 +1,4 @@
-//! Companion, gateway and broker crash while records flow; the function gets every one.
+//! Connector, gateway and broker crash while records flow; the function gets every one.
 //!
 //! `SLIMFAAS_KAFKA_RECORDS` sets the number of records.
 
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 
-use super::broker::{Broker, Companion};
+use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::recorded::RecordingFunction;
 
@@ -21,17 +21,17 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// For the function to start.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Companion killed five times, gateway killed twice, broker stopped once.
+/// Connector killed five times, gateway killed twice, broker stopped once.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    Companion,
+    Connector,
     Gateway,
     Broker,
 }
 
 const FAULTS: [Fault; 8] = {
-    use Fault::{Broker, Companion, Gateway};
-    [Companion, Gateway, Companion, Broker, Companion, Companion, Gateway, Companion]
+    use Fault::{Broker, Connector, Gateway};
+    [Connector, Gateway, Connector, Broker, Connector, Connector, Gateway, Connector]
 };
 
 pub(super) fn records() -> usize {
@@ -57,9 +57,9 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     broker.create_topic("orders", PARTITIONS)?;
     let mut function = RecordingFunction::start(0, "")?;
     let (servers, url) = (broker.address.to_string(), function.url());
-    // The broker's lowest limit: a killed companion keeps its partitions so long.
-    let folder = Scratch::new("client")?;
-    let properties = folder.path().join("properties").display().to_string();
+    // The broker's lowest limit: a killed connector keeps its partitions so long.
+    let dir = Scratch::new("client")?;
+    let properties = dir.path().join("properties").display().to_string();
     std::fs::write(&properties, "session.timeout.ms=6000\n")?;
     let options = [
         ("Kafka__BootstrapServers", &*servers),
@@ -68,7 +68,7 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
         ("SlimFaas__BaseUrl", &*url),
     ];
     let binding = format!("Topic=orders ConsumerGroupId=shop FunctionName=shop Deliver={deliver}");
-    let mut companion = Companion::start(&options, &[&binding])?;
+    let mut connector = Connector::start(&options, &[&binding])?;
 
     let mut producer = broker.producer("orders")?;
     let mut numbers = 0..count;
@@ -83,13 +83,13 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     eventually("the first record wakes the function", START_LIMIT, || Ok((function.calls()? > 0).then_some(())))?;
     for fault in FAULTS {
         // In the middle of its work, and not while it waits for its partitions.
-        let delivered = || companion.metric("slimfaaskafka_records_total", &["delivered"]);
+        let delivered = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
         let enough = delivered()? + u64::try_from(share / 2)?;
         write(share)?;
         eventually("further records", LIMIT, || Ok((delivered()? >= enough).then_some(())))
-            .with_context(|| format!("before {fault:?}: {}", companion.log()))?;
+            .with_context(|| format!("before {fault:?}: {}", connector.log()))?;
         match fault {
-            Fault::Companion => companion.restart()?,
+            Fault::Connector => connector.restart()?,
             Fault::Gateway => function.gateway.restart()?,
             Fault::Broker => broker.restart()?,
         }
@@ -105,11 +105,11 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     for (partition, end) in ends {
         let found = recorded.offsets.get(&partition).cloned().unwrap_or_default();
         let missing: BTreeSet<i64> = (0..end).filter(|offset| !found.contains(offset)).collect();
-        ensure!(missing.is_empty(), "partition {partition} lacks {missing:?}: {}", companion.log());
+        ensure!(missing.is_empty(), "partition {partition} lacks {missing:?}: {}", connector.log());
     }
     arrived?;
     report::line(format!(
-        "{deliver}: {produced} records in {:.0} s, {} calls: {} sent again by the companion, {} delivered again by the gateway",
+        "{deliver}: {produced} records in {:.0} s, {} calls: {} sent again by the connector, {} delivered again by the gateway",
         begin.elapsed().as_secs_f64(),
         recorded.calls,
         recorded.sent_again,

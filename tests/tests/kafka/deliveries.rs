@@ -8,27 +8,27 @@ use serde_json::json;
 use slimfaas_tests::backend::{Backend, Request, keep, ok};
 use slimfaas_tests::process::Scratch;
 
-use super::broker::{Broker, Companion};
+use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn gateway(backend: &Backend, folder: &Scratch, options: &[(&str, &str)]) -> Result<Gateway> {
+fn gateway(backend: &Backend, dir: &Scratch, options: &[(&str, &str)]) -> Result<Gateway> {
     let annotations = json!({
         "SlimFaas/SubscribeEvents": "Public:paid",
         "SlimFaas/Configuration": r#"{"DefaultAsync":{"HttpTimeout":60,"TimeoutRetries":[]}}"#,
     });
     let fixed = Fixed::new().function("shop", format!("http://{}", backend.address), &annotations);
-    let fixed = fixed.set("SlimFaas__Store__Directory", folder.path().display());
+    let fixed = fixed.set("SlimFaas__Store__Directory", dir.path().display());
     options.iter().fold(fixed, |fixed, (name, value)| fixed.set(name, value)).start()
 }
 
-fn companion(broker: &Broker, gateway: &Gateway, bindings: &[&str]) -> Result<Companion> {
+fn connector(broker: &Broker, gateway: &Gateway, bindings: &[&str]) -> Result<Connector> {
     let (servers, url) = (broker.address.to_string(), format!("http://{}", gateway.address));
     let options =
         [("Kafka__BootstrapServers", &*servers), ("SlimFaas__BaseUrl", &*url), ("Kafka__CheckIntervalSeconds", "1")];
-    Companion::start(&options, bindings)
+    Connector::start(&options, bindings)
 }
 
 fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, String)> {
@@ -41,13 +41,13 @@ fn wait_for(backend: &Backend, body: &[u8]) -> Result<Request> {
 
 #[test]
 fn records_arrive_as_cloud_events() -> Result<()> {
-    let (broker, folder, backend) = (Broker::start()?, Scratch::new("store")?, Backend::start(|_| ok(""))?);
+    let (broker, dir, backend) = (Broker::start()?, Scratch::new("store")?, Backend::start(|_| ok(""))?);
     broker.create_topic("orders", 1)?;
-    let gateway = gateway(&backend, &folder, &[])?;
+    let gateway = gateway(&backend, &dir, &[])?;
     let called =
         "Topic=orders ConsumerGroupId=a FunctionName=shop Deliver=Async Path=/in?x=1 EventType=com.example.order";
     let published = "Topic=orders ConsumerGroupId=b EventName=paid Deliver=Event";
-    let _companion = companion(&broker, &gateway, &[called, published])?;
+    let _connector = connector(&broker, &gateway, &[called, published])?;
     let mut producer = broker.producer_with("orders", &["--property", "parse.headers=true"])?;
     producer.write("shop:1,content-type:text/plain\tkey 1", "plain")?;
     producer.write("ce_id:7,ce_source:/s,ce_type:paid,ce_specversion:1.0\tkey2", "event")?;
@@ -83,7 +83,7 @@ fn records_arrive_as_cloud_events() -> Result<()> {
 
 #[test]
 fn a_record_that_cannot_be_taken_does_not_stop_others() -> Result<()> {
-    let (broker, folder) = (Broker::start()?, Scratch::new("store")?);
+    let (broker, dir) = (Broker::start()?, Scratch::new("store")?);
     for topic in ["large", "ordered"] {
         broker.create_topic(topic, 1)?;
     }
@@ -91,27 +91,27 @@ fn a_record_that_cannot_be_taken_does_not_stop_others() -> Result<()> {
         true => keep("HTTP/1.1 422 No\r\ncontent-length: 0\r\n\r\n"),
         false => ok(""),
     })?;
-    let gateway = gateway(&backend, &folder, &[("SlimFaas__Queue__BodyBytes", "200KiB")])?;
+    let gateway = gateway(&backend, &dir, &[("SlimFaas__Queue__BodyBytes", "200KiB")])?;
     let bindings = ["Topic=large Deliver=Async", "Topic=ordered Deliver=InOrder"]
         .map(|binding| format!("{binding} ConsumerGroupId=g FunctionName=shop"));
-    let companion = companion(&broker, &gateway, &[&bindings[0], &bindings[1]])?;
+    let connector = connector(&broker, &gateway, &[&bindings[0], &bindings[1]])?;
     let records = ["x".repeat(250_000), "after".to_owned()].map(|value| ("key".to_owned(), value));
     broker.produce("large", records)?;
     wait_for(&backend, b"after")?;
     let outcome = |topic: &str, outcome: &str| {
         let labels = [format!("topic=\"{topic}\""), format!("outcome=\"{outcome}\"")];
-        companion.metric("slimfaaskafka_records_total", &[&labels[0], &labels[1]])
+        connector.metric("slimfaaskafka_records_total", &[&labels[0], &labels[1]])
     };
-    assert_eq!((outcome("large", "skipped")?, outcome("large", "delivered")?), (1, 1), "{}", companion.log());
-    ensure!(companion.log().contains("skipped a record that the gateway rejects"), "{}", companion.log());
+    assert_eq!((outcome("large", "skipped")?, outcome("large", "delivered")?), (1, 1), "{}", connector.log());
+    ensure!(connector.log().contains("skipped a record that the gateway rejects"), "{}", connector.log());
 
     broker.produce("ordered", ["poison", "next"].map(|value| ("key".to_owned(), value.to_owned())))?;
     wait_for(&backend, b"next")?;
     eventually("a dead letter", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_dead_letters", &[])? == 1).then_some(()))
     })?;
-    assert_eq!((outcome("ordered", "set_aside")?, outcome("ordered", "delivered")?), (1, 1), "{}", companion.log());
-    eventually("no lag", LIMIT, || Ok((companion.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
+    assert_eq!((outcome("ordered", "set_aside")?, outcome("ordered", "delivered")?), (1, 1), "{}", connector.log());
+    eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
     const RECORDS: usize = 10_000;
     static OPEN: AtomicBool = AtomicBool::new(false);
     static CALLS: AtomicUsize = AtomicUsize::new(0);
-    let (broker, folder) = (Broker::start()?, Scratch::new("store")?);
+    let (broker, dir) = (Broker::start()?, Scratch::new("store")?);
     broker.create_topic("orders", 2)?;
     let backend = Backend::start(|_| {
         while !OPEN.load(Ordering::SeqCst) {
@@ -128,26 +128,26 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
         CALLS.fetch_add(1, Ordering::SeqCst);
         ok("")
     })?;
-    let gateway = gateway(&backend, &folder, &[("SlimFaas__Queue__Elements", "500")])?;
-    let mut companion =
-        companion(&broker, &gateway, &["Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async"])?;
+    let gateway = gateway(&backend, &dir, &[("SlimFaas__Queue__Elements", "500")])?;
+    let mut connector =
+        connector(&broker, &gateway, &["Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async"])?;
     broker.produce("orders", numbered(0..RECORDS))?;
     eventually("two paused partitions", LIMIT, || {
-        Ok((companion.metric("slimfaaskafka_paused_partitions", &[])? == 2).then_some(()))
+        Ok((connector.metric("slimfaaskafka_paused_partitions", &[])? == 2).then_some(()))
     })?;
-    let waits = || companion.metric("slimfaaskafka_waits_total", &["status=\"429\""]);
+    let waits = || connector.metric("slimfaaskafka_waits_total", &["status=\"429\""]);
     let before = waits()?;
     ensure!(before > 0, "the gateway did not answer 429");
     std::thread::sleep(Duration::from_secs(5));
     let per_second = (waits()? - before) / 5;
     ensure!(per_second < 100, "{per_second} tries per second while the queue is full");
-    let pending = companion.metric("slimfaaskafka_pending_messages", &[])?;
+    let pending = connector.metric("slimfaaskafka_pending_messages", &[])?;
     ensure!((9000..10_000).contains(&pending), "{pending} pending records");
     OPEN.store(true, Ordering::SeqCst);
     eventually("all records", LIMIT, || Ok((CALLS.load(Ordering::SeqCst) >= RECORDS).then_some(())))?;
-    eventually("no lag", LIMIT, || Ok((companion.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))?;
+    eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))?;
     assert_eq!(CALLS.load(Ordering::SeqCst), RECORDS);
     // An orderly end commits what was delivered.
-    ensure!(companion.terminate()?.success());
+    ensure!(connector.terminate()?.success());
     Ok(())
 }

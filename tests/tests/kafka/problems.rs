@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::tools;
 
-use super::broker::{Broker, Companion};
+use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::recorded::RecordingFunction;
 
@@ -27,16 +27,16 @@ fn problems_are_named_and_recovered_from() -> Result<()> {
         ("SlimFaas__BaseUrl", &url),
     ];
     let binding = "Topic=orders ConsumerGroupId=shop FunctionName=shop Deliver=Async";
-    let companion = Companion::start(&options, &[binding])?;
-    let logged = |text: &str| eventually(text, LIMIT, || Ok(companion.log().contains(text).then_some(())));
+    let connector = Connector::start(&options, &[binding])?;
+    let logged = |text: &str| eventually(text, LIMIT, || Ok(connector.log().contains(text).then_some(())));
 
     logged("failed to connect to Kafka: check Kafka__BootstrapServers")?;
     let broker = broker.started()?;
     broker.set_password("reader", "wrong")?;
     logged("Kafka rejects the user or the password")?;
     broker.set_password("reader", "correct")?;
-    broker.change_rights("--add", "reader", ["--group", "shop"])?;
-    broker.change_rights("--add", "reader", ["--topic", "orders"])?;
+    broker.change_permissions("--add", "reader", ["--group", "shop"])?;
+    broker.change_permissions("--add", "reader", ["--topic", "orders"])?;
     logged("the topic does not exist")?;
     broker.create_topic("orders", 2)?;
     let deliver = |from: usize, to: usize| -> Result<()> {
@@ -50,23 +50,23 @@ fn problems_are_named_and_recovered_from() -> Result<()> {
         (["--topic", "orders"], "the user may not read the topic"),
         (["--group", "shop"], "the user may not use the consumer group"),
     ] {
-        broker.change_rights("--remove", "reader", resource)?;
+        broker.change_permissions("--remove", "reader", resource)?;
         logged(message)?;
-        broker.change_rights("--add", "reader", resource)?;
+        broker.change_permissions("--add", "reader", resource)?;
     }
     deliver(10, 20)
 }
 
 #[test]
 fn invalid_options_are_reported_at_once() -> Result<()> {
-    let folder = Scratch::new("options")?;
-    std::fs::write(folder.path().join("client"), "socket.timeout.ms=soon\nsecurity.protocol=tls\n")?;
+    let dir = Scratch::new("options")?;
+    std::fs::write(dir.path().join("client"), "socket.timeout.ms=soon\nsecurity.protocol=tls\n")?;
     let binding = |field: &str| format!("SlimFaasKafka__Bindings__0__{field}");
     let check = |options: &[(&str, &str)], expected: &[&str]| -> Result<()> {
-        let mut command = Command::new(tools::companion_binary()?);
-        command.env_clear().current_dir(folder.path()).envs(options.iter().copied());
+        let mut command = Command::new(tools::connector_binary()?);
+        command.env_clear().current_dir(dir.path()).envs(options.iter().copied());
         command.envs([("Topic", "t"), ("ConsumerGroupId", "g")].map(|(field, value)| (binding(field), value)));
-        let (succeeded, text) = run("companion", &mut command, LIMIT, folder.path())?;
+        let (succeeded, text) = run("connector", &mut command, LIMIT, dir.path())?;
         ensure!(!succeeded && expected.iter().all(|part| text.contains(part)), "{text}");
         Ok(())
     };

@@ -12,7 +12,7 @@ use super::gateway::Gateway;
 pub(super) struct RecordingFunction {
     pub(super) gateway: Gateway,
     file: PathBuf,
-    _folder: Scratch,
+    _dir: Scratch,
 }
 
 /// What the function got.
@@ -21,9 +21,9 @@ pub(super) struct Recorded {
     /// Offsets by partition.
     pub(super) offsets: BTreeMap<i32, BTreeSet<i64>>,
     pub(super) calls: usize,
-    /// Calls that repeat a record because the gateway delivered a stored call again.
+    /// Calls that repeat a record because the gateway delivered a queued request again.
     pub(super) redelivered: usize,
-    /// Calls that repeat a record because the companion sent it again.
+    /// Calls that repeat a record because the connector sent it again.
     pub(super) sent_again: usize,
     /// Records that came before an earlier one of their key.
     pub(super) out_of_order: usize,
@@ -32,14 +32,14 @@ pub(super) struct Recorded {
 impl RecordingFunction {
     /// `millis`: the time that each call takes.
     pub(super) fn start(millis: u32, annotations: &str) -> Result<Self> {
-        let folder = Scratch::new("recorded")?;
-        let file = folder.path().join("calls");
+        let dir = Scratch::new("recorded")?;
+        let file = dir.path().join("calls");
         let (program, path) = (env!("CARGO_BIN_EXE_recorder"), file.display());
         let gateway = Gateway::local(&format!(
             "  shop:\n    command: [\"{program}\", \"{path}\", \"{millis}\"]\n    annotations:\n      \
              SlimFaas/Function: \"true\"\n{annotations}"
         ))?;
-        Ok(Self { gateway, file, _folder: folder })
+        Ok(Self { gateway, file, _dir: dir })
     }
 
     pub(super) fn url(&self) -> String {

@@ -9,7 +9,7 @@ use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 
-use super::broker::{Broker, Companion};
+use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::crashes::records;
 use super::gateway::Fixed;
@@ -20,7 +20,7 @@ const MEMORY_KIB_MAX: u64 = 200 << 10;
 
 #[test]
 fn memory_is_bounded_while_the_function_takes_nothing() -> Result<()> {
-    let (broker, folder, count) = (Broker::start()?, Scratch::new("store")?, records());
+    let (broker, dir, count) = (Broker::start()?, Scratch::new("store")?, records());
     broker.create_topic("orders", 6)?;
     let (server, number) = (broker.address.to_string(), count.to_string());
     let bootstrap = format!("bootstrap.servers={server}");
@@ -39,21 +39,21 @@ fn memory_is_bounded_while_the_function_takes_nothing() -> Result<()> {
         std::thread::sleep(LIMIT);
         ok("")
     })?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__Store__Directory", folder.path().display()).start()?;
+    let gateway = Fixed::at(backend.address).set("SlimFaas__Store__Directory", dir.path().display()).start()?;
     let url = format!("http://{}", gateway.address);
     let begin = Instant::now();
     let options = [("Kafka__BootstrapServers", &*server), ("SlimFaas__BaseUrl", &*url)];
-    let companion = Companion::start(&options, &["Topic=orders ConsumerGroupId=g FunctionName=f Deliver=Async"])?;
-    let stored = || companion.metric("slimfaaskafka_records_total", &["delivered"]);
+    let connector = Connector::start(&options, &["Topic=orders ConsumerGroupId=g FunctionName=f Deliver=Async"])?;
+    let stored = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
     eventually("all records in the queue", LIMIT, || Ok((stored()? >= count as u64).then_some(())))?;
-    let (elapsed, memory) = (begin.elapsed(), companion.memory("VmHWM")?);
+    let (elapsed, memory) = (begin.elapsed(), connector.memory("VmHWM")?);
     let rate = |time: Duration| count as f64 / time.as_secs_f64();
     report::line(format!(
-        "{count} records of 1 KiB: {:.0}/s into the queue, {:.0}/s by the console consumer; companion {} MiB at most",
+        "{count} records of 1 KiB: {:.0}/s into the queue, {:.0}/s by the console consumer; connector {} MiB at most",
         rate(elapsed),
         rate(consumer),
         memory >> 10
     ));
-    ensure!(memory < MEMORY_KIB_MAX, "the companion took {memory} KiB");
+    ensure!(memory < MEMORY_KIB_MAX, "the connector took {memory} KiB");
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::broker::{Broker, Companion};
+use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::recorded::RecordingFunction;
 
@@ -19,20 +19,20 @@ fn pending_records_wake_their_consumer() -> Result<()> {
     let (servers, url) = (broker.address.to_string(), function.url());
     let options =
         [("Kafka__BootstrapServers", &*servers), ("Kafka__CheckIntervalSeconds", "1"), ("SlimFaas__BaseUrl", &*url)];
-    let companion =
-        Companion::start(&options, &["Topic=orders ConsumerGroupId=shop FunctionName=shop CooldownSeconds=1"])?;
+    let connector =
+        Connector::start(&options, &["Topic=orders ConsumerGroupId=shop FunctionName=shop CooldownSeconds=1"])?;
     let ready = || function.gateway.metric("slimfaas_autoscaler_ready_replicas", &[]);
-    eventually("a measured group", LIMIT, || Ok(companion.log().contains("started").then_some(())))?;
-    assert_eq!((ready()?, companion.metric("slimfaaskafka_wakeups_total", &[])?), (0, 0));
+    eventually("a measured group", LIMIT, || Ok(connector.log().contains("started").then_some(())))?;
+    assert_eq!((ready()?, connector.metric("slimfaaskafka_wakeups_total", &[])?), (0, 0));
     broker.produce("orders", (0..5).map(|number| (number.to_string(), "x".to_owned())))?;
     eventually("the function runs", LIMIT, || Ok((ready()? == 1).then_some(())))?;
-    assert_eq!(companion.metric("slimfaaskafka_pending_messages", &["function=\"shop\""])?, 5);
-    ensure!(companion.metric("slimfaaskafka_wakeups_total", &["reason=\"pending\""])? > 0);
-    assert_eq!(function.calls()?, 0, "the companion consumes nothing");
+    assert_eq!(connector.metric("slimfaaskafka_pending_messages", &["function=\"shop\""])?, 5);
+    ensure!(connector.metric("slimfaaskafka_wakeups_total", &["reason=\"pending\""])? > 0);
+    assert_eq!(function.calls()?, 0, "the connector consumes nothing");
 
     // The function's own consumer, which catches up.
     let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";
     let consume = ["--bootstrap-server", &servers, "--topic", "orders", "--group", "shop", "--from-beginning"];
     broker.tool(class, &[&consume[..], &["--max-messages", "5"]].concat())?;
-    eventually("no lag", LIMIT, || Ok((companion.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
+    eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
 }

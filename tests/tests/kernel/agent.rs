@@ -23,8 +23,8 @@ use slimfaas_tests::report;
 use slimfaas_tests::tools::agent_binary;
 
 use super::actor::Actor;
+use super::fixture::with_fixture;
 use super::lifetime::Bpffs;
-use super::site::on_site;
 
 const ORDERS: &str = "11111111-aaaa-4444-8888-000000000001";
 const WEB: &str = "11111111-aaaa-4444-8888-000000000002";
@@ -133,7 +133,7 @@ fn wait_for_caller(
 }
 
 pub(super) struct Scene {
-    pub(super) folder: Scratch,
+    pub(super) dir: Scratch,
     bpffs: Bpffs,
     pub(super) node: PathBuf,
     pub(super) api: ApiServer,
@@ -160,8 +160,8 @@ impl PeerService for Freezing {
 
 impl Scene {
     pub(super) fn new(node: PathBuf) -> Result<Self> {
-        let folder = Scratch::new("agent")?;
-        let at = |name: &str| folder.path().join(name);
+        let dir = Scratch::new("agent")?;
+        let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("identity"))?;
         fs::write(at("identity/salt"), SALT)?;
         fs::write(at("identity/current"), FIRST_KEY)?;
@@ -171,7 +171,7 @@ impl Scene {
         let policy = Arc::new(Mutex::new(IdentityPolicy::default()));
         let freezing = Arc::<Freezing>::default();
         let gateway = start_gateway(&at("peer-key"), &policy, &freezing)?;
-        Ok(Self { bpffs: Bpffs::mount()?, folder, node, api, gateway, policy, freezing })
+        Ok(Self { bpffs: Bpffs::mount()?, dir, node, api, gateway, policy, freezing })
     }
 
     fn start_agent(&self) -> Result<Server> {
@@ -180,7 +180,7 @@ impl Scene {
 
     /// With the object that this variable names.
     pub(super) fn start_agent_with(&self, programs: &str, options: &[&str]) -> Result<Server> {
-        let at = |name: &str| self.folder.path().join(name);
+        let at = |name: &str| self.dir.path().join(name);
         let status = free_address()?;
         let mut command = Command::new(agent_binary()?);
         command.args(["run", "--node", "n1", "--programs"]).arg(std::env::var_os(programs).context("set")?);
@@ -188,7 +188,7 @@ impl Scene {
         command.arg("--gateways").arg(self.gateway.to_string()).arg("--listen").arg(status.to_string());
         command.arg("--cgroup").arg(&self.node).arg("--pins").arg(self.bpffs.pins());
         command.args(options).env("KUBECONFIG", at("kubeconfig"));
-        Server::start("agent", &mut command, status, self.folder.path())
+        Server::start("agent", &mut command, status, self.dir.path())
     }
 }
 
@@ -216,9 +216,9 @@ impl Shop {
 
 #[test]
 fn an_agent_enforces_the_policy_and_its_end_changes_nothing() {
-    on_site("an_agent_enforces_the_policy", |site| {
-        let scene = Scene::new(site.cgroup("node")?)?;
-        let network = site.network("n")?;
+    with_fixture("an_agent_enforces_the_policy", |fixture| {
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        let network = fixture.network("n")?;
         let at = |uid: &str| container(&scene.node, uid);
         let start = |uid: &str| Actor::start(&network.name, &at(uid)?);
         // One pod is there before the agent, two come later.
@@ -272,9 +272,9 @@ fn an_agent_enforces_the_policy_and_its_end_changes_nothing() {
 
 #[test]
 fn programs_that_are_built_to_say_what_they_drop() {
-    on_site("programs_that_are_built_to_say", |site| {
-        let scene = Scene::new(site.cgroup("node")?)?;
-        let network = site.network("n")?;
+    with_fixture("programs_that_are_built_to_say", |fixture| {
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        let network = fixture.network("n")?;
         let start = |uid: &str| Actor::start(&network.name, &container(&scene.node, uid)?);
         let mut orders = start(ORDERS)?;
         let port: u16 = orders.send("listen 127.0.0.1:0")?.parse()?;
@@ -297,11 +297,11 @@ fn programs_that_are_built_to_say_what_they_drop() {
 /// Measured from the change of the policy in the gateway, over a connection that is already open.
 #[test]
 fn a_policy_change_is_in_force_soon() {
-    on_site("a_change_is_in_force_soon", |site| {
+    with_fixture("a_change_is_in_force_soon", |fixture| {
         const CHANGES: u32 = 200;
         const IN_FORCE_WITHIN: Duration = Duration::from_millis(50);
-        let scene = Scene::new(site.cgroup("node")?)?;
-        let network = site.network("n")?;
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        let network = fixture.network("n")?;
         *scene.policy.lock().expect("lock is not poisoned") = policy(1);
         let _agent = scene.start_agent()?;
         let Shop { mut orders, web: _web, web_identity, .. } = Shop::open(&scene, &network.name)?;
@@ -341,10 +341,10 @@ fn change_flags(scene: &Scene, server: &mut Actor, caller: Identity, flags: Iden
 /// Two agents on two nodes, of which one reads a new key before the other.
 #[test]
 fn a_key_is_changed_by_files() {
-    on_site("a_key_is_changed_by_files", |site| {
-        let scene = Scene::new(site.cgroup("node")?)?;
-        let network = site.network("n")?;
-        let file = |name: &str| scene.folder.path().join("identity").join(name);
+    with_fixture("a_key_is_changed_by_files", |fixture| {
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        let network = fixture.network("n")?;
+        let file = |name: &str| scene.dir.path().join("identity").join(name);
         *scene.policy.lock().expect("lock is not poisoned") = policy(1);
         let _agent = scene.start_agent()?;
         let Shop { mut orders, mut web, address, .. } = Shop::open(&scene, &network.name)?;
@@ -370,9 +370,9 @@ fn a_key_is_changed_by_files() {
 /// Who cannot work says why, and does not pretend.
 #[test]
 fn an_agent_without_its_secrets_ends_and_says_so() {
-    on_site("an_agent_without_its_secrets", |site| {
-        let scene = Scene::new(site.cgroup("node")?)?;
-        fs::remove_file(scene.folder.path().join("identity/salt"))?;
+    with_fixture("an_agent_without_its_secrets", |fixture| {
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        fs::remove_file(scene.dir.path().join("identity/salt"))?;
         let error = scene.start_agent().map(drop).expect_err("it cannot run");
         ensure!(format!("{error:#}").contains("identity/salt"), "{error:#}");
         Ok(())

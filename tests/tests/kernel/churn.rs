@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use slimfaas_ebpf::contract::{Identity, IdentityFlags, Verdict};
 
 use super::actor::Actor;
-use super::site::{Node, SHOP, on_site};
+use super::fixture::{Node, SHOP, with_fixture};
 
 const SERVER: Identity = Identity(900);
 /// Of workloads: pods of one follow pods of another.
@@ -48,8 +48,8 @@ fn churn(node: &mut Node, mover: &mut Actor, server: &mut Actor, pod: u32, addre
 
 #[test]
 fn an_address_that_changes_hands_proves_nothing() {
-    on_site("an_address_that_changes_hands_proves_nothing", |site| {
-        let (network, mut node) = (site.network("n")?, site.node("node")?);
+    with_fixture("an_address_that_changes_hands_proves_nothing", |fixture| {
+        let (network, mut node) = (fixture.network("n")?, fixture.node("node")?);
         for pod in 0..WORKLOADS {
             node.know(workload(pod), SHOP, IdentityFlags(0))?;
         }
@@ -72,8 +72,8 @@ fn an_address_that_changes_hands_proves_nothing() {
 /// A policy change applies to the next lookup on a connection that is already open.
 #[test]
 fn a_change_of_policy_is_in_force_at_once() {
-    on_site("a_change_of_policy_is_in_force_at_once", |site| {
-        let (network, mut node) = (site.network("n")?, site.node("node")?);
+    with_fixture("a_change_of_policy_is_in_force_at_once", |fixture| {
+        let (network, mut node) = (fixture.network("n")?, fixture.node("node")?);
         let caller = workload(0);
         node.know(caller, SHOP, IdentityFlags(0))?;
         let mut server = node.pod("server", SERVER)?.actor(&network)?;

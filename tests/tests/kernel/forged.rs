@@ -6,8 +6,8 @@ use slimfaas_ebpf::tag::Tag;
 use slimfaas_tests::forge::to_hex;
 
 use super::actor::Actor;
+use super::fixture::{Fixture, KEY, OTHER_KEY, SHOP, with_fixture};
 use super::network::Network;
-use super::site::{KEY, OTHER_KEY, SHOP, Site, on_site};
 
 const WEB: Identity = Identity(300);
 const SERVER: Identity = Identity(301);
@@ -16,17 +16,17 @@ const ISN: u32 = 0x0A0B_0C0D;
 struct Scene {
     _network: Network,
     server: Actor,
-    node: super::site::Node,
-    pod: super::site::Pod,
+    node: super::fixture::Node,
+    pod: super::fixture::Pod,
     attacker: Actor,
     port: u16,
     next_port: u16,
 }
 
 /// The attacker is outside all nodes, so no program tags its packets.
-fn scene(site: &Site) -> Result<Scene> {
-    let network = site.network("n")?;
-    let mut node = site.node("node")?;
+fn scene(fixture: &Fixture) -> Result<Scene> {
+    let network = fixture.network("n")?;
+    let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
     let pod = node.pod("server", SERVER)?;
     let mut server = pod.actor(&network)?;
@@ -34,7 +34,7 @@ fn scene(site: &Site) -> Result<Scene> {
     // The attacker's kernel does not know these connections and would reset them.
     network
         .rules("table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}")?;
-    let elsewhere = site.bare_node("elsewhere", None)?;
+    let elsewhere = fixture.bare_node("elsewhere", None)?;
     let attacker = Actor::start(&network.name, &elsewhere.system())?;
     Ok(Scene { _network: network, server, node, pod, attacker, port, next_port: 50_000 })
 }
@@ -57,8 +57,8 @@ impl Scene {
 
 #[test]
 fn a_tag_is_worth_nothing_without_the_key() {
-    on_site("a_tag_is_worth_nothing_without_the_key", |site| {
-        let mut scene = scene(site)?;
+    with_fixture("a_tag_is_worth_nothing_without_the_key", |fixture| {
+        let mut scene = scene(fixture)?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
         scene.check(ISN, &[], Identity::NONE, Verdict::Untagged);
         // So the connections made here are such as can be believed.
@@ -81,8 +81,8 @@ fn a_tag_is_worth_nothing_without_the_key() {
 
 #[test]
 fn an_option_of_another_form_is_no_tag() {
-    on_site("an_option_of_another_form_is_no_tag", |site| {
-        let mut scene = scene(site)?;
+    with_fixture("an_option_of_another_form_is_no_tag", |fixture| {
+        let mut scene = scene(fixture)?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
         // Cut short, drawn out, another experiment, and behind the end of the list.
         let short = [&[254, 12], &good[2..12]].concat();
@@ -104,8 +104,8 @@ fn an_option_of_another_form_is_no_tag() {
 /// The guard reads the same packets with its own eyes, and comes to the same answers.
 #[test]
 fn the_guard_drops_forgeries() {
-    on_site("the_guard_drops_forgeries", |site| {
-        let mut scene = scene(site)?;
+    with_fixture("the_guard_drops_forgeries", |fixture| {
+        let mut scene = scene(fixture)?;
         let pod = scene.node.unknown_pod("server")?;
         assert_eq!(pod.id, scene.pod.id);
         scene.node.guard(&pod, scene.port, SHOP, GuardFlags(0))?;

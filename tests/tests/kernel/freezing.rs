@@ -16,8 +16,8 @@ use slimfaas_tests::tools::{agent_binary, gateway_binary};
 
 use super::actor::Actor;
 use super::agent::{Scene, container, policy};
+use super::fixture::{Fixture, with_fixture};
 use super::network::Network;
-use super::site::{Site, on_site};
 
 const ORDERS: &str = "11111111-aaaa-4444-8888-000000000001";
 const WEB: &str = "11111111-aaaa-4444-8888-000000000002";
@@ -62,9 +62,9 @@ impl Drop for Process {
 }
 
 impl Stage {
-    fn set(site: &Site) -> Result<Self> {
-        let scene = Scene::new(site.cgroup("node")?)?;
-        let network = site.network("n")?;
+    fn set(fixture: &Fixture) -> Result<Self> {
+        let scene = Scene::new(fixture.cgroup("node")?)?;
+        let network = fixture.network("n")?;
         let cgroup = container(&scene.node, ORDERS)?;
         // Joins the cgroup before it becomes the function.
         let enter = "echo $$ > \"$0/cgroup.procs\"; exec \"$1\" example-function --port \"$2\"";
@@ -92,22 +92,22 @@ impl Stage {
     }
 
     fn start_agent(&self) -> Result<Server> {
-        let folder = self.watchdog_folder();
-        let folder = folder.to_str().context("a plain path")?;
+        let dir = self.watchdog_dir();
+        let dir = dir.to_str().context("a plain path")?;
         let quiet = QUIET.as_secs_f64().to_string();
-        let options = ["--watchdog", folder, "--freeze-quiet-seconds", &quiet, "--page-out-seconds", "1"];
+        let options = ["--watchdog", dir, "--freeze-quiet-seconds", &quiet, "--page-out-seconds", "1"];
         self.scene.start_agent_with("SLIMFAAS_PROGRAMS", &options)
     }
 
     fn start_watchdog(&self) -> Result<Process> {
         let mut command = Command::new(agent_binary()?);
-        command.arg("watchdog").arg(self.watchdog_folder()).arg("--cgroup").arg(&self.scene.node);
-        let log = File::options().create(true).append(true).open(self.scene.folder.path().join("watchdog.log"))?;
+        command.arg("watchdog").arg(self.watchdog_dir()).arg("--cgroup").arg(&self.scene.node);
+        let log = File::options().create(true).append(true).open(self.scene.dir.path().join("watchdog.log"))?;
         Process::start(command.stderr(log))
     }
 
-    fn watchdog_folder(&self) -> PathBuf {
-        self.scene.folder.path().join("watchdog")
+    fn watchdog_dir(&self) -> PathBuf {
+        self.scene.dir.path().join("watchdog")
     }
 
     /// As the kernel sees it.
@@ -149,9 +149,9 @@ fn get() -> String {
 
 #[test]
 fn calls_thaw_a_frozen_pod_and_none_is_lost() {
-    on_site("calls_thaw_a_frozen_pod", |site| {
+    with_fixture("calls_thaw_a_frozen_pod", |fixture| {
         let cycles = std::env::var(CYCLES).map_or(Ok(60), |text| text.parse::<usize>())?;
-        let mut stage = Stage::set(site)?;
+        let mut stage = Stage::set(fixture)?;
         let (_watchdog, _agent) = (stage.start_watchdog()?, stage.start_agent()?);
         let mut times = Vec::new();
         for cycle in 0..cycles {
@@ -173,8 +173,8 @@ fn calls_thaw_a_frozen_pod_and_none_is_lost() {
 
 #[test]
 fn only_those_who_may_call_it_wake_a_pod() {
-    on_site("only_those_who_may_call_it_wake_a_pod", |site| {
-        let mut stage = Stage::set(site)?;
+    with_fixture("only_those_who_may_call_it_wake_a_pod", |fixture| {
+        let mut stage = Stage::set(fixture)?;
         let (_watchdog, _agent) = (stage.start_watchdog()?, stage.start_agent()?);
         stage.scene.api.add(THIEF, "bank", "ReplicaSet", "thief-1a2b3");
         let mut thief = Actor::start(&stage.network.name, &container(&stage.scene.node, THIEF)?)?;
@@ -207,8 +207,8 @@ fn only_those_who_may_call_it_wake_a_pod() {
 
 #[test]
 fn a_client_that_keeps_a_connection_keeps_the_pod_awake() {
-    on_site("a_client_that_keeps_a_connection", |site| {
-        let mut stage = Stage::set(site)?;
+    with_fixture("a_client_that_keeps_a_connection", |fixture| {
+        let mut stage = Stage::set(fixture)?;
         let (_watchdog, _agent) = (stage.start_watchdog()?, stage.start_agent()?);
         stage.wait_frozen()?;
         ensure!(stage.web.send(&format!("connect {ADDRESS}"))? == "connected");
@@ -228,8 +228,8 @@ fn a_client_that_keeps_a_connection_keeps_the_pod_awake() {
 
 #[test]
 fn commands_in_a_frozen_container_end() {
-    on_site("commands_in_a_frozen_container_end", |site| {
-        let mut stage = Stage::set(site)?;
+    with_fixture("commands_in_a_frozen_container_end", |fixture| {
+        let mut stage = Stage::set(fixture)?;
         let (_watchdog, _agent) = (stage.start_watchdog()?, stage.start_agent()?);
         let cgroup = container(&stage.scene.node, ORDERS)?;
         let mut longest = Duration::ZERO;
@@ -253,8 +253,8 @@ fn commands_in_a_frozen_container_end() {
 
 #[test]
 fn nothing_stays_frozen_without_an_agent() {
-    on_site("nothing_stays_frozen_without_an_agent", |site| {
-        let mut stage = Stage::set(site)?;
+    with_fixture("nothing_stays_frozen_without_an_agent", |fixture| {
+        let mut stage = Stage::set(fixture)?;
         let mut watchdog = stage.start_watchdog()?;
         let mut agent = stage.start_agent()?;
         stage.wait_frozen()?;

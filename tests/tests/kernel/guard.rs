@@ -5,8 +5,8 @@ use slimfaas_ebpf::contract::{ExclusionKey, GuardFlags, Identity, IdentityFlags}
 use slimfaas_ebpf::policy::GuardOutcome;
 
 use super::actor::Actor;
+use super::fixture::{BANK, FUNCTION, Fixture, Node, OTHER_KEY, SHOP, only, with_fixture};
 use super::network::Network;
-use super::site::{BANK, FUNCTION, Node, OTHER_KEY, SHOP, Site, on_site, only};
 
 const GATEWAY: Identity = Identity(200);
 const WEB: Identity = Identity(201);
@@ -24,9 +24,9 @@ struct Scene {
     port: u16,
 }
 
-fn scene(site: &Site, bind: &str, flags: GuardFlags) -> Result<Scene> {
-    let network = site.network("n")?;
-    let (callers, mut functions) = (site.node("callers")?, site.node("functions")?);
+fn scene(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<Scene> {
+    let network = fixture.network("n")?;
+    let (callers, mut functions) = (fixture.node("callers")?, fixture.node("functions")?);
     for (identity, namespace, flags) in [
         (GATEWAY, BANK, IdentityFlags::GATEWAY),
         (AGENT, BANK, IdentityFlags::AGENT),
@@ -74,8 +74,8 @@ impl Scene {
 
 #[test]
 fn only_who_may_call_gets_through() {
-    on_site("only_who_may_call_gets_through", |site| {
-        let mut scene = scene(site, "[::]", GuardFlags(0))?;
+    with_fixture("only_who_may_call_gets_through", |fixture| {
+        let mut scene = scene(fixture, "[::]", GuardFlags(0))?;
         for host in ["127.0.0.1", "[::1]"] {
             for (identity, outcome) in [
                 (Some(GATEWAY), GuardOutcome::Gateway),
@@ -91,7 +91,7 @@ fn only_who_may_call_gets_through() {
             }
             scene.callers.change(|state| state.keys = only(OTHER_KEY))?;
             scene.check(Some(GATEWAY), host, GuardOutcome::Forged)?;
-            scene.callers.change(|state| state.keys = only(super::site::KEY))?;
+            scene.callers.change(|state| state.keys = only(super::fixture::KEY))?;
         }
         Ok(())
     });
@@ -99,8 +99,8 @@ fn only_who_may_call_gets_through() {
 
 #[test]
 fn the_peer_port_is_for_gateways_and_agents() {
-    on_site("the_peer_port_is_for_gateways_and_agents", |site| {
-        let mut scene = scene(site, "127.0.0.1", GuardFlags::PEER_PORT)?;
+    with_fixture("the_peer_port_is_for_gateways_and_agents", |fixture| {
+        let mut scene = scene(fixture, "127.0.0.1", GuardFlags::PEER_PORT)?;
         scene.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
         scene.check(Some(AGENT), "127.0.0.1", GuardOutcome::Agent)?;
         scene.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAPeer)?;
@@ -112,8 +112,8 @@ fn the_peer_port_is_for_gateways_and_agents() {
 /// `SlimFaas/DirectAccess: Guarded`: not even neighbours go round the gateway.
 #[test]
 fn a_guarded_function_is_for_gateways_and_probes() {
-    on_site("a_guarded_function_is_for_gateways_and_probes", |site| {
-        let mut scene = scene(site, "127.0.0.1", GuardFlags::GATEWAYS_ONLY)?;
+    with_fixture("a_guarded_function_is_for_gateways_and_probes", |fixture| {
+        let mut scene = scene(fixture, "127.0.0.1", GuardFlags::GATEWAYS_ONLY)?;
         scene.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
         scene.check(Some(Identity::NODE), "127.0.0.1", GuardOutcome::Node)?;
         scene.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAGateway)?;
@@ -125,8 +125,8 @@ fn a_guarded_function_is_for_gateways_and_probes() {
 /// Other ports of the pod, and the same port of other pods, are open to all callers.
 #[test]
 fn only_the_port_of_the_pod_is_guarded() {
-    on_site("only_the_port_of_the_pod_is_guarded", |site| {
-        let mut scene = scene(site, "127.0.0.1", GuardFlags(0))?;
+    with_fixture("only_the_port_of_the_pod_is_guarded", |fixture| {
+        let mut scene = scene(fixture, "127.0.0.1", GuardFlags(0))?;
         let mut unknown = scene.caller(None)?;
         let open = scene.function.send("listen 127.0.0.1:0")?;
         assert_eq!(unknown.send(&format!("connect 127.0.0.1:{open}"))?, "connected");
@@ -140,8 +140,8 @@ fn only_the_port_of_the_pod_is_guarded() {
 /// Revoking access rejects new connections; established ones continue.
 #[test]
 fn a_right_that_ends_closes_the_door_behind_open_connections() {
-    on_site("a_right_that_ends", |site| {
-        let mut scene = scene(site, "127.0.0.1", GuardFlags(0))?;
+    with_fixture("a_right_that_ends", |fixture| {
+        let mut scene = scene(fixture, "127.0.0.1", GuardFlags(0))?;
         let mut web = scene.caller(Some(WEB))?;
         let address = format!("127.0.0.1:{}", scene.port);
         assert_eq!(web.send(&format!("connect {address}"))?, "connected");

@@ -9,33 +9,33 @@ use slimfaas_gateway::agent::pins::Pins;
 use slimfaas_tests::process::Scratch;
 
 use super::actor::Actor;
-use super::site::{KEY, Pod, SHOP, on_site, only};
+use super::fixture::{KEY, Pod, SHOP, only, with_fixture};
 
 const WEB: Identity = Identity(400);
 const SERVER: Identity = Identity(401);
 
 /// A bpffs of the test alone.
 pub(crate) struct Bpffs {
-    folder: Scratch,
+    dir: Scratch,
 }
 
 impl Bpffs {
     pub(crate) fn mount() -> Result<Self> {
-        let folder = Scratch::new("bpffs")?;
-        rustix::mount::mount("bpf", folder.path(), "bpf", rustix::mount::MountFlags::empty(), None)
+        let dir = Scratch::new("bpffs")?;
+        rustix::mount::mount("bpf", dir.path(), "bpf", rustix::mount::MountFlags::empty(), None)
             .context("cannot mount a bpffs")?;
-        Ok(Self { folder })
+        Ok(Self { dir })
     }
 
     pub(crate) fn pins(&self) -> PathBuf {
-        self.folder.path().join("slimfaas")
+        self.dir.path().join("slimfaas")
     }
 }
 
 impl Drop for Bpffs {
     fn drop(&mut self) {
         // Nothing of a test depends on it, and a second panic would hide the first.
-        let _left_behind = rustix::mount::unmount(self.folder.path(), rustix::mount::UnmountFlags::DETACH);
+        let _left_behind = rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH);
     }
 }
 
@@ -46,10 +46,10 @@ fn attached(cgroup: &Path) -> Result<usize> {
 
 #[test]
 fn enforcement_outlives_the_agent_and_ends_with_detach() {
-    on_site("enforcement_outlives_the_agent", |site| {
+    with_fixture("enforcement_outlives_the_agent", |fixture| {
         let bpffs = Bpffs::mount()?;
-        let network = site.network("n")?;
-        let mut node = site.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
+        let network = fixture.network("n")?;
+        let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let root = node.root().to_owned();
         node.kernel.attach(&root, &node.guarded)?;
         node.change(|state| state.keys = only(KEY))?;
@@ -75,7 +75,7 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         // However the process ended, its file descriptors are closed.
         drop(node);
         check("the agent is gone", &mut server)?;
-        let mut node = site.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
+        let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         assert_eq!(node.state, state, "the maps are taken over");
         check("the next agent has loaded", &mut server)?;
         node.kernel.guard(&guarded)?;
@@ -99,8 +99,8 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
 
 #[test]
 fn without_pins_it_ends_with_the_agent() {
-    on_site("without_pins_it_ends_with_the_agent", |site| {
-        let mut node = site.node("node")?;
+    with_fixture("without_pins_it_ends_with_the_agent", |fixture| {
+        let mut node = fixture.node("node")?;
         let root = node.root().to_owned();
         let pod = node.pod("server", SERVER)?;
         let function = pod.cgroup.parent().context("a pod's cgroup")?;
@@ -115,14 +115,14 @@ fn without_pins_it_ends_with_the_agent() {
 /// A pod pays for the guard while it has a guarded port, and one that has gone is no error.
 #[test]
 fn the_guard_comes_to_a_pod_and_leaves_it() {
-    on_site("the_guard_comes_to_a_pod", |site| {
+    with_fixture("the_guard_comes_to_a_pod", |fixture| {
         let bpffs = Bpffs::mount()?;
         for pins in [None, Some(Pins::new(&bpffs.pins()))] {
             let name = if pins.is_some() { "pinned" } else { "held" };
-            let mut node = site.bare_node(name, pins)?;
+            let mut node = fixture.bare_node(name, pins)?;
             let (one, two) = (node.pod("one", SERVER)?, node.pod("two", SERVER)?);
-            let folder = |pod: &Pod| pod.cgroup.parent().expect("a pod's cgroup").to_owned();
-            let (first, second) = (folder(&one), folder(&two));
+            let dir = |pod: &Pod| pod.cgroup.parent().expect("a pod's cgroup").to_owned();
+            let (first, second) = (dir(&one), dir(&two));
             let mut guard = |pods: &[(&Pod, &Path)]| {
                 node.kernel.guard(&pods.iter().map(|(pod, path)| (pod.id, path.to_path_buf())).collect())
             };
@@ -145,9 +145,9 @@ fn the_guard_comes_to_a_pod_and_leaves_it() {
 /// A start that fails changes nothing: else one that is tried again and again would heap up guards.
 #[test]
 fn a_start_that_fails_leaves_what_was_there() {
-    on_site("a_start_that_fails", |site| {
+    with_fixture("a_start_that_fails", |fixture| {
         let bpffs = Bpffs::mount()?;
-        let mut node = site.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
+        let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let root = node.root().to_owned();
         let pod = node.pod("server", SERVER)?;
         let function = pod.cgroup.parent().context("a pod's cgroup")?;
@@ -155,7 +155,7 @@ fn a_start_that_fails_leaves_what_was_there() {
         node.kernel.attach(&root, &node.guarded)?;
         let guarded = node.guarded.clone();
         drop(node);
-        let mut node = site.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
+        let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let mut with_other = guarded.clone();
         with_other.insert(u64::MAX, std::env::temp_dir());
         let refused = node.kernel.attach(&root, &with_other).map_err(|error| error.to_string());

@@ -20,7 +20,7 @@ fn older_kernels_take_the_programs() {
 
 fn programs() -> Result<PathBuf> {
     let object = std::env::var_os("SLIMFAAS_PROGRAMS");
-    object.map(PathBuf::from).context("there is no object of kernel programs: cargo xtask test kernel builds one")
+    object.map(PathBuf::from).context("there is no object of eBPF programs: cargo xtask test kernel builds one")
 }
 
 fn boot_all(object: &Path, kernels: &[PathBuf]) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use slimfaas_ebpf::contract::{Counter, Identity, IdentityFlags, TagKeys, Verdict};
 
 use super::actor::{Actor, Caller};
-use super::site::{BANK, KEY, Node, OTHER_KEY, SHOP, Site, on_site, only};
+use super::fixture::{BANK, Fixture, KEY, Node, OTHER_KEY, SHOP, only, with_fixture};
 
 const WEB: Identity = Identity(100);
 const ORDERS: Identity = Identity(101);
@@ -30,8 +30,8 @@ fn counted(node: &Node, counter: Counter) -> Result<u64> {
 
 #[test]
 fn a_caller_is_who_its_cgroup_says() {
-    on_site("a_caller_is_who_its_cgroup_says", |site| {
-        let (network, mut node) = (site.network("a")?, site.node("a")?);
+    with_fixture("a_caller_is_who_its_cgroup_says", |fixture| {
+        let (network, mut node) = (fixture.network("a")?, fixture.node("a")?);
         node.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
         let server = node.pod("server", ORDERS)?;
         let mut server = server.actor(&network)?;
@@ -58,8 +58,8 @@ fn a_caller_is_who_its_cgroup_says() {
 
 #[test]
 fn established_connections_work_and_a_retransmitted_syn_keeps_its_tag() {
-    on_site("established_connections_work", |site| {
-        let (network, mut node) = (site.network("a")?, site.node("a")?);
+    with_fixture("established_connections_work", |fixture| {
+        let (network, mut node) = (fixture.network("a")?, fixture.node("a")?);
         node.know(WEB, SHOP, IdentityFlags(0))?;
         let mut server = node.pod("server", ORDERS)?.actor(&network)?;
         let mut web = node.pod("web", WEB)?.actor(&network)?;
@@ -85,8 +85,8 @@ fn established_connections_work_and_a_retransmitted_syn_keeps_its_tag() {
 /// Two nodes with maps of their own, and a router between them that rewrites addresses as Kubernetes does.
 #[test]
 fn a_tag_survives_address_translation_between_nodes() {
-    on_site("a_tag_survives_address_translation", |site| {
-        let (client, router, server) = (site.network("c")?, site.network("r")?, site.network("s")?);
+    with_fixture("a_tag_survives_address_translation", |fixture| {
+        let (client, router, server) = (fixture.network("c")?, fixture.network("r")?, fixture.network("s")?);
         client.connect("vc", &["10.90.1.2/24", "fd90:1::2/64"], &router, &["10.90.1.1/24", "fd90:1::1/64"])?;
         server.connect("vs", &["10.90.2.2/24", "fd90:2::2/64"], &router, &["10.90.2.1/24", "fd90:2::1/64"])?;
         client.run(&["ip", "route", "add", "default", "via", "10.90.1.1"])?;
@@ -103,7 +103,7 @@ fn a_tag_survives_address_translation_between_nodes() {
              chain post { type nat hook postrouting priority 100; oifname \"vs1\" masquerade; }
              }",
         )?;
-        let (mut here, mut there) = (site.node("here")?, site.node("there")?);
+        let (mut here, mut there) = (fixture.node("here")?, fixture.node("there")?);
         there.know(WEB, SHOP, IdentityFlags(0))?;
         let mut server = there.pod("server", ORDERS)?.actor(&server)?;
         let mut web = here.pod("web", WEB)?.actor(&client)?;
@@ -125,9 +125,9 @@ fn a_tag_survives_address_translation_between_nodes() {
 }
 
 /// A client's node and a server's node on one network.
-fn two_nodes(site: &Site) -> Result<(super::network::Network, Node, Node, Actor, Actor, String)> {
-    let network = site.network("n")?;
-    let (mut here, mut there) = (site.node("here")?, site.node("there")?);
+fn two_nodes(fixture: &Fixture) -> Result<(super::network::Network, Node, Node, Actor, Actor, String)> {
+    let network = fixture.network("n")?;
+    let (mut here, mut there) = (fixture.node("here")?, fixture.node("there")?);
     there.know(WEB, SHOP, IdentityFlags(0))?;
     let mut server = there.pod("server", ORDERS)?.actor(&network)?;
     let web = here.pod("web", WEB)?.actor(&network)?;
@@ -137,8 +137,8 @@ fn two_nodes(site: &Site) -> Result<(super::network::Network, Node, Node, Actor,
 
 #[test]
 fn a_key_of_another_cluster_forges() {
-    on_site("a_key_of_another_cluster_forges", |site| {
-        let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(site)?;
+    with_fixture("a_key_of_another_cluster_forges", |fixture| {
+        let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(fixture)?;
         here.change(|state| state.keys = only(OTHER_KEY))?;
         check(&call(&mut web, &mut server, &address), WEB, Verdict::Forged);
         assert_eq!(counted(&there, Counter::TagForged)?, 1);
@@ -158,8 +158,8 @@ fn a_key_of_another_cluster_forges() {
 /// Every order in which two nodes can learn of the steps of a rotation.
 #[test]
 fn keys_rotate_without_a_gap() {
-    on_site("keys_rotate_without_a_gap", |site| {
-        let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(site)?;
+    with_fixture("keys_rotate_without_a_gap", |fixture| {
+        let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(fixture)?;
         let announced = TagKeys { next: OTHER_KEY, present: TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT, ..only(KEY) };
         let rotated =
             TagKeys { previous: KEY, present: TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS, ..only(OTHER_KEY) };
@@ -181,8 +181,8 @@ fn keys_rotate_without_a_gap() {
 /// SYN cookies leave no room for options: such a connection works, without an identity.
 #[test]
 fn a_syn_cookie_makes_the_caller_unknown() {
-    on_site("a_syn_cookie_makes_the_caller_unknown", |site| {
-        let (network, _here, _there, mut web, mut server, address) = two_nodes(site)?;
+    with_fixture("a_syn_cookie_makes_the_caller_unknown", |fixture| {
+        let (network, _here, _there, mut web, mut server, address) = two_nodes(fixture)?;
         network.sysctl("net.ipv4.tcp_syncookies=2")?;
         check(&call(&mut web, &mut server, &address), Identity::NONE, Verdict::Untagged);
         web.begin("exchange")?;
@@ -197,8 +197,8 @@ fn a_syn_cookie_makes_the_caller_unknown() {
 /// Policy changes also apply to open connections; the identity does not change.
 #[test]
 fn a_change_of_policy_reaches_open_connections() {
-    on_site("a_change_of_policy_reaches_open_connections", |site| {
-        let (_network, _here, mut there, mut web, mut server, address) = two_nodes(site)?;
+    with_fixture("a_change_of_policy_reaches_open_connections", |fixture| {
+        let (_network, _here, mut there, mut web, mut server, address) = two_nodes(fixture)?;
         check(&call(&mut web, &mut server, &address), WEB, Verdict::Known);
         there.know(WEB, BANK, IdentityFlags::UNTRUSTED)?;
         let caller = server.ask()?;
@@ -215,8 +215,8 @@ fn a_change_of_policy_reaches_open_connections() {
 /// A restarted pod has a new cgroup, which is unknown until the agent adds its entry.
 #[test]
 fn a_restarted_pod_is_unknown_until_its_new_cgroup_is_known() {
-    on_site("a_restarted_pod_is_unknown", |site| {
-        let (network, mut here, _there, mut web, mut server, address) = two_nodes(site)?;
+    with_fixture("a_restarted_pod_is_unknown", |fixture| {
+        let (network, mut here, _there, mut web, mut server, address) = two_nodes(fixture)?;
         check(&call(&mut web, &mut server, &address), WEB, Verdict::Known);
         drop(web);
         let old = here.unknown_pod("web")?;

@@ -17,17 +17,17 @@ const TOKEN: &str = "loopback-loopback-loopback-loopback";
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A gateway in front of `backend` that stores in `folder`; `configuration` is that of its function `f`.
-fn gateway(backend: &Backend, folder: &Scratch, configuration: &Value) -> Result<Gateway> {
+/// A gateway in front of `backend` that stores in `dir`; `configuration` is that of its function `f`.
+fn gateway(backend: &Backend, dir: &Scratch, configuration: &Value) -> Result<Gateway> {
     let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
-    storing(folder).function("f", format!("http://{}", backend.address), &annotations).start()
+    storing(dir).function("f", format!("http://{}", backend.address), &annotations).start()
 }
 
-/// A gateway without functions that stores in `folder`.
-fn storing(folder: &Scratch) -> Fixed<'static> {
+/// A gateway without functions that stores in `dir`.
+fn storing(dir: &Scratch) -> Fixed<'static> {
     Fixed::new()
-        .set("SlimFaas__Store__Directory", folder.path().display())
-        .set("SlimFaas__AdminTokenFile", folder.path().join("token").display())
+        .set("SlimFaas__Store__Directory", dir.path().display())
+        .set("SlimFaas__AdminTokenFile", dir.path().join("token").display())
 }
 
 fn retries(delays: &[u32]) -> Value {
@@ -51,8 +51,8 @@ fn requests(backend: &Backend, count: usize) -> Result<Vec<Request>> {
 
 #[test]
 fn a_request_is_delivered_as_it_came() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(&backend, &folder, &retries(&[]))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = gateway(&backend, &dir, &retries(&[]))?;
     let mut connection = client::Connection::open(gateway.address)?;
     connection.send(
         "POST /async-function/f/path/a%20b?q=1&r HTTP/1.1\r\nHost: api.example.com\r\nX-One: 1\r\nX-One: 2\r\n\
@@ -90,8 +90,8 @@ fn a_request_is_delivered_as_it_came() -> Result<()> {
 
 #[test]
 fn bodies_may_come_late_and_requests_together() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(&backend, &folder, &retries(&[]))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = gateway(&backend, &dir, &retries(&[]))?;
     let mut connection = client::Connection::open(gateway.address)?;
     let head = |path: &str, length| {
         format!("POST /async-function/f/{path} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n")
@@ -110,8 +110,8 @@ fn bodies_may_come_late_and_requests_together() -> Result<()> {
 
 #[test]
 fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(&backend, &folder, &retries(&[]))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = gateway(&backend, &dir, &retries(&[]))?;
     assert_eq!(client::call(gateway.address, "POST", "/async-function/unknown/x")?.status, 404);
     assert_eq!(client::call(gateway.address, "TRACE", "/async-function/f/x")?.status, 405);
     let too_long = "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 1073741825\r\n\r\n";
@@ -126,16 +126,16 @@ fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
     };
     assert_eq!(client::get(gateway.address, "/async-functions/f/queue")?.status, 404);
     assert_eq!(look(TOKEN)?, 404, "there is no token yet");
-    std::fs::write(folder.path().join("token"), TOKEN)?;
+    std::fs::write(dir.path().join("token"), TOKEN)?;
     eventually("the token counts", LIMIT, || Ok((look(TOKEN)? == 200).then_some(())))?;
     assert_eq!(look(&TOKEN[1..])?, 404);
 
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let without = Fixed::at(backend.address).start()?;
     let answer = client::call(without.address, "POST", "/async-function/f/x")?;
     assert_eq!(answer.status, 503, "{}", answer.text());
     let small = Fixed::at(backend.address)
-        .set("SlimFaas__Store__Directory", folder.path().display())
+        .set("SlimFaas__Store__Directory", dir.path().display())
         .set("SlimFaas__Queue__Elements", 1)
         .start()?;
     let slow = |count: usize| {
@@ -148,9 +148,9 @@ fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
 
 #[test]
 fn failed_attempts_are_made_again_and_then_kept() -> Result<()> {
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n"))?;
-    let gateway = gateway(&backend, &folder, &retries(&[1, 1]))?;
+    let gateway = gateway(&backend, &dir, &retries(&[1, 1]))?;
     element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
     let all = requests(&backend, 3)?;
     let tries: Vec<_> = all.iter().map(|r| (r.header("slimfaas-try-number"), r.header("slimfaas-last-try"))).collect();
@@ -176,13 +176,13 @@ fn administer(gateway: &Gateway, method: &str, rest: &str) -> Result<Answer> {
 #[test]
 fn what_is_replayed_is_the_same_request() -> Result<()> {
     static HEALTHY: AtomicBool = AtomicBool::new(false);
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| match HEALTHY.load(Ordering::SeqCst) {
         true => ok("done"),
         false => keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n"),
     })?;
-    std::fs::write(folder.path().join("token"), TOKEN)?;
-    let gateway = gateway(&backend, &folder, &retries(&[1]))?;
+    std::fs::write(dir.path().join("token"), TOKEN)?;
+    let gateway = gateway(&backend, &dir, &retries(&[1]))?;
     let secret =
         "POST /async-function/f/x?q HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer s\r\nContent-Length: 4\r\n\r\nbody";
     let id = element(&client::request(gateway.address, secret)?)?;
@@ -218,7 +218,7 @@ fn what_is_replayed_is_the_same_request() -> Result<()> {
 #[test]
 fn every_accepted_request_survives_a_kill() -> Result<()> {
     static DELAYED: AtomicUsize = AtomicUsize::new(0);
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| {
         // Slow enough that most of them are still stored when the gateway is killed.
         if DELAYED.fetch_add(1, Ordering::SeqCst) < 40 {
@@ -227,7 +227,7 @@ fn every_accepted_request_survives_a_kill() -> Result<()> {
         ok("done")
     })?;
     let mut accepted = BTreeSet::new();
-    let first = gateway(&backend, &folder, &retries(&[1]))?;
+    let first = gateway(&backend, &dir, &retries(&[1]))?;
     for number in 0..100 {
         accepted.insert(element(&client::post(first.address, &format!("/async-function/f/{number}"), b"x")?)?);
     }
@@ -235,7 +235,7 @@ fn every_accepted_request_survives_a_kill() -> Result<()> {
     drop(first);
     let before = backend.requests().len();
     assert!(before < 100, "nothing was left to do");
-    let _second = gateway(&backend, &folder, &retries(&[1]))?;
+    let _second = gateway(&backend, &dir, &retries(&[1]))?;
     let delivered = eventually("every request is delivered", LIMIT, || {
         let ids = |r: &Request| r.header("slimfaas-element-id").map(str::to_owned);
         let delivered: BTreeSet<String> = backend.requests().iter().filter_map(ids).collect();
@@ -250,7 +250,7 @@ fn a_shutdown_during_calls_costs_no_try() -> Result<()> {
     // As many as run at once.
     const CALLS: usize = 10;
     static CALLED: AtomicUsize = AtomicUsize::new(0);
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| {
         if CALLED.fetch_add(1, Ordering::SeqCst) < CALLS {
             std::thread::sleep(Duration::from_secs(10));
@@ -259,7 +259,7 @@ fn a_shutdown_during_calls_costs_no_try() -> Result<()> {
     })?;
     let annotations = json!({"SlimFaas/Configuration": retries(&[]).to_string()});
     let start = || {
-        let fixed = storing(&folder).function("f", format!("http://{}", backend.address), &annotations);
+        let fixed = storing(&dir).function("f", format!("http://{}", backend.address), &annotations);
         fixed.set("SlimFaas__DrainTimeoutSeconds", 1).start()
     };
     let mut first = start()?;
@@ -277,16 +277,16 @@ fn a_shutdown_during_calls_costs_no_try() -> Result<()> {
 
 #[test]
 fn waiting_for_a_slot_costs_no_try() -> Result<()> {
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|request| {
-        // Longer than the timeout of the stored call, which then takes most of its own.
+        // Longer than the timeout of the queued request, which then takes most of its own.
         std::thread::sleep(Duration::from_millis(if request.target() == "/synchronous" { 2500 } else { 700 }));
         ok("done")
     })?;
     let configuration = json!({"DefaultAsync": {"HttpTimeout": 1, "TimeoutRetries": []}});
     let annotations =
         json!({"SlimFaas/NumberParallelRequest": "1", "SlimFaas/Configuration": configuration.to_string()});
-    let gateway = storing(&folder).function("f", format!("http://{}", backend.address), &annotations).start()?;
+    let gateway = storing(&dir).function("f", format!("http://{}", backend.address), &annotations).start()?;
     let mut synchronous = client::Connection::open(gateway.address)?;
     synchronous.send("GET /function/f/synchronous HTTP/1.1\r\nHost: h\r\n\r\n")?;
     requests(&backend, 1)?;
@@ -301,14 +301,14 @@ fn waiting_for_a_slot_costs_no_try() -> Result<()> {
 
 #[test]
 fn an_answer_counts_though_its_body_does_not_end() -> Result<()> {
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::raw(|mut stream, _| {
         stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").expect("written");
         // Until the gateway closes the connection.
         let _rest = std::io::copy(&mut stream, &mut std::io::sink());
     })?;
     let configuration = json!({"DefaultAsync": {"HttpTimeout": 1, "TimeoutRetries": [0]}});
-    let gateway = gateway(&backend, &folder, &configuration)?;
+    let gateway = gateway(&backend, &dir, &configuration)?;
     element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
     eventually("it has succeeded", LIMIT, || {
         Ok((gateway.metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""])? == 1).then_some(()))
@@ -319,15 +319,15 @@ fn an_answer_counts_though_its_body_does_not_end() -> Result<()> {
 
 #[test]
 fn administrators_empty_the_queue_of_a_removed_function() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    std::fs::write(folder.path().join("token"), TOKEN)?;
-    let before = gateway(&backend, &folder, &retries(&[]))?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    std::fs::write(dir.path().join("token"), TOKEN)?;
+    let before = gateway(&backend, &dir, &retries(&[]))?;
     assert_eq!(administer(&before, "POST", "pause")?.status, 204);
     for _ in 0..2 {
         element(&client::post(before.address, "/async-function/f/x", b"body")?)?;
     }
     drop(before);
-    let gateway = storing(&folder).start()?;
+    let gateway = storing(&dir).start()?;
     eventually("a leader", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
     let queue: Value = serde_json::from_slice(&administer(&gateway, "GET", "queue")?.body)?;
     assert_eq!((&queue["Name"], &queue["Ready"]), (&json!("f"), &json!(2)));
@@ -341,9 +341,9 @@ fn administrators_empty_the_queue_of_a_removed_function() -> Result<()> {
 
 #[test]
 fn an_accepted_answer_waits_for_its_callback() -> Result<()> {
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?;
-    let gateway = gateway(&backend, &folder, &retries(&[1]))?;
+    let gateway = gateway(&backend, &dir, &retries(&[1]))?;
     let id = element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
     requests(&backend, 1)?;
     std::thread::sleep(Duration::from_millis(300));

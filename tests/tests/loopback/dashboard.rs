@@ -20,20 +20,20 @@ const NO_TOKEN: &str = "";
 const DASHBOARD: &str = "SlimFaas-Dashboard: 1\r\n";
 
 /// A gateway with the public function `open` and the private one `closed`.
-pub(super) struct Site {
+pub(super) struct Fixture {
     pub(super) gateway: Gateway,
     backend: Backend,
-    _folder: Scratch,
+    _dir: Scratch,
 }
 
-impl Site {
+impl Fixture {
     pub(super) fn start(options: &[(&'static str, &str)]) -> Result<Self> {
         let backend = Backend::start(|_request| {
             keep("HTTP/1.1 200 OK\r\nSet-Cookie: session=stolen\r\nContent-Length: 2\r\n\r\nok")
         })?;
-        let folder = Scratch::new("dashboard")?;
+        let dir = Scratch::new("dashboard")?;
         let file = |name: &str, token: &str| -> Result<String> {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::write(&path, token.trim().trim_start_matches("Authorization: Bearer "))?;
             Ok(path.display().to_string())
         };
@@ -41,7 +41,7 @@ impl Site {
         let mut gateway = Fixed::new()
             .function("open", &url, &json!({}))
             .function("closed", &url, &json!({ "SlimFaas/DefaultVisibility": "Private" }))
-            .set("SlimFaas__Store__Directory", folder.path().join("store").display())
+            .set("SlimFaas__Store__Directory", dir.path().join("store").display())
             .set("SlimFaas__AdminTokenFile", file("admin", ADMIN)?)
             .set("SlimFaas__ViewerTokenFile", file("viewer", VIEWER)?);
         for (name, value) in options {
@@ -49,7 +49,7 @@ impl Site {
         }
         let gateway = gateway.start()?;
         eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
-        Ok(Self { gateway, backend, _folder: folder })
+        Ok(Self { gateway, backend, _dir: dir })
     }
 
     fn on_gateway(&self, method: &str, target: &str, headers: &str) -> Result<Answer> {
@@ -65,7 +65,7 @@ impl Site {
 
 #[test]
 fn each_route_for_each_kind_of_caller() -> Result<()> {
-    let site = Site::start(&[])?;
+    let fixture = Fixture::start(&[])?;
     let unknown = "/async-functions/-/elements/01234567-89ab-7fff-bfff-ffffffffffff";
     // On the gateway's port, then on the dashboard's: no token, a viewer, an administrator.
     for (method, target, gateway, dashboard) in [
@@ -89,8 +89,8 @@ fn each_route_for_each_kind_of_caller() -> Result<()> {
     ] {
         for (at, token) in [NO_TOKEN, VIEWER, ADMIN].into_iter().enumerate() {
             let answers = [
-                site.on_gateway(method, target, token)?.status,
-                site.on_dashboard(method, target, &format!("{token}{DASHBOARD}"))?.status,
+                fixture.on_gateway(method, target, token)?.status,
+                fixture.on_dashboard(method, target, &format!("{token}{DASHBOARD}"))?.status,
             ];
             assert_eq!(answers, [gateway[at], dashboard[at]], "{method} {target} {token}");
         }
@@ -100,28 +100,28 @@ fn each_route_for_each_kind_of_caller() -> Result<()> {
 
 #[test]
 fn links_and_foreign_pages_get_nothing() -> Result<()> {
-    let site = Site::start(&[])?;
+    let fixture = Fixture::start(&[])?;
     // A proxy may add the token to whatever a browser sends.
-    let link = site.on_dashboard("GET", "/function/open/page", ADMIN)?;
+    let link = fixture.on_dashboard("GET", "/function/open/page", ADMIN)?;
     assert_eq!(link.status, 403, "{}", link.text());
     let page =
-        site.on_dashboard("GET", "/jobs/status", &format!("Origin: https://evil.example\r\n{ADMIN}{DASHBOARD}"))?;
+        fixture.on_dashboard("GET", "/jobs/status", &format!("Origin: https://evil.example\r\n{ADMIN}{DASHBOARD}"))?;
     assert_eq!((page.status, page.header("access-control-allow-origin")), (200, None));
     let preflight = "Origin: https://evil.example\r\nAccess-Control-Request-Method: GET\r\n";
-    let preflight = site.on_dashboard("OPTIONS", "/jobs/status", preflight)?;
+    let preflight = fixture.on_dashboard("OPTIONS", "/jobs/status", preflight)?;
     assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (401, None));
-    assert_eq!(site.backend.requests(), []);
+    assert_eq!(fixture.backend.requests(), []);
     Ok(())
 }
 
 #[test]
 fn called_functions_get_neither_token_nor_cookies() -> Result<()> {
-    let site = Site::start(&[])?;
+    let fixture = Fixture::start(&[])?;
     let headers = format!("Cookie: proxy=secret\r\nSlimFaas-Authorization: Basic own\r\n{ADMIN}{DASHBOARD}");
-    let answer = site.on_dashboard("GET", "/function/closed/x", &headers)?;
+    let answer = fixture.on_dashboard("GET", "/function/closed/x", &headers)?;
     assert_eq!((answer.status, answer.header("set-cookie")), (200, None));
     assert!(answer.header("content-security-policy").is_some_and(|policy| policy.contains("default-src 'none'")));
-    let requests = site.backend.requests();
+    let requests = fixture.backend.requests();
     assert_eq!(requests[0].header("authorization"), Some("Basic own"));
     assert_eq!((requests[0].header("cookie"), requests[0].header("slimfaas-dashboard")), (None, None));
     Ok(())
@@ -129,40 +129,40 @@ fn called_functions_get_neither_token_nor_cookies() -> Result<()> {
 
 #[test]
 fn single_sign_on_needs_no_token() -> Result<()> {
-    let site = Site::start(&[("SlimFaas__Dashboard__Access", "Everyone")])?;
-    assert_eq!(site.on_dashboard("POST", "/async-functions/open/pause", DASHBOARD)?.status, 204);
+    let fixture = Fixture::start(&[("SlimFaas__Dashboard__Access", "Everyone")])?;
+    assert_eq!(fixture.on_dashboard("POST", "/async-functions/open/pause", DASHBOARD)?.status, 204);
     assert_eq!(
-        site.on_dashboard("POST", "/async-functions/open/pause", NO_TOKEN)?.status,
+        fixture.on_dashboard("POST", "/async-functions/open/pause", NO_TOKEN)?.status,
         403,
         "a form of another page"
     );
     let viewer = format!("{VIEWER}{DASHBOARD}");
     assert_eq!(
-        site.on_dashboard("POST", "/async-functions/open/pause", &viewer)?.status,
+        fixture.on_dashboard("POST", "/async-functions/open/pause", &viewer)?.status,
         403,
         "the proxy says who it is"
     );
     let rebound = format!("GET /jobs/status HTTP/1.1\r\nHost: evil.example\r\n{DASHBOARD}\r\n");
-    assert_eq!(client::request(site.gateway.dashboard, &rebound)?.status, 403);
+    assert_eq!(client::request(fixture.gateway.dashboard, &rebound)?.status, 403);
     Ok(())
 }
 
 #[test]
 fn page_on_the_gateways_port_shows_and_wakes_public_functions() -> Result<()> {
-    let site = Site::start(&[])?;
-    let page = site.on_gateway("GET", "/", NO_TOKEN)?;
+    let fixture = Fixture::start(&[])?;
+    let page = fixture.on_gateway("GET", "/", NO_TOKEN)?;
     assert!(page.text().contains("open") && !page.text().contains("closed"), "{}", page.text());
-    let woken = site.on_gateway("POST", "/?wake=open", NO_TOKEN)?;
+    let woken = fixture.on_gateway("POST", "/?wake=open", NO_TOKEN)?;
     assert_eq!((woken.status, woken.header("location")), (303, Some("./")));
-    assert_eq!(site.on_gateway("POST", "/?wake=closed", NO_TOKEN)?.status, 404);
+    assert_eq!(fixture.on_gateway("POST", "/?wake=closed", NO_TOKEN)?.status, 404);
     Ok(())
 }
 
 #[test]
 fn pages_can_be_switched_off() -> Result<()> {
-    let site = Site::start(&[("SlimFaas__EnableFront", "false")])?;
-    assert_eq!(site.on_gateway("GET", "/", NO_TOKEN)?.status, 404);
-    assert!(client::get(site.gateway.dashboard, "/").is_err(), "nothing listens there");
+    let fixture = Fixture::start(&[("SlimFaas__EnableFront", "false")])?;
+    assert_eq!(fixture.on_gateway("GET", "/", NO_TOKEN)?.status, 404);
+    assert!(client::get(fixture.gateway.dashboard, "/").is_err(), "nothing listens there");
     Ok(())
 }
 

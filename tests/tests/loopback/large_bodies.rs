@@ -17,11 +17,11 @@ const MIB: usize = 1 << 20;
 /// What a gateway takes that streams a body each way, and not what the body takes.
 const MEMORY_KIB_MAX: u64 = 64 * 1024;
 
-fn gateway<'a>(function: SocketAddr, folder: &Scratch) -> Fixed<'a> {
+fn gateway<'a>(function: SocketAddr, dir: &Scratch) -> Fixed<'a> {
     let configuration = json!({"DefaultAsync": {"HttpTimeout": 30, "TimeoutRetries": [1], "HttpStatusRetries": [500]}});
     let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
     let function = format!("http://{function}");
-    Fixed::new().function("f", function, &annotations).set("SlimFaas__Store__Directory", folder.path().display())
+    Fixed::new().function("f", function, &annotations).set("SlimFaas__Store__Directory", dir.path().display())
 }
 
 /// Bytes that differ everywhere.
@@ -29,8 +29,8 @@ fn content(bytes: usize) -> Vec<u8> {
     (0..bytes as u64).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
 }
 
-fn files(folder: &Scratch) -> Result<usize> {
-    match std::fs::read_dir(folder.path().join("bodies")) {
+fn files(dir: &Scratch) -> Result<usize> {
+    match std::fs::read_dir(dir.path().join("bodies")) {
         Ok(entries) => Ok(entries.count()),
         // The gateway listens a moment before it opens its store.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
@@ -38,8 +38,8 @@ fn files(folder: &Scratch) -> Result<usize> {
     }
 }
 
-fn until_no_files(folder: &Scratch) -> Result<()> {
-    eventually("the body is removed", LIMIT, || Ok((files(folder)? == 0).then_some(())))
+fn until_no_files(dir: &Scratch) -> Result<()> {
+    eventually("the body is removed", LIMIT, || Ok((files(dir)? == 0).then_some(())))
 }
 
 fn requests(backend: &Backend, count: usize) -> Result<Vec<Request>> {
@@ -66,8 +66,8 @@ fn begin_chunks(gateway: &Gateway, bytes: &[u8]) -> Result<Connection> {
 
 #[test]
 fn a_large_body_is_streamed_both_ways() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(backend.address, &folder).start()?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = gateway(backend.address, &dir).start()?;
     let body = content(48 * MIB);
     let answer = client::post(gateway.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
@@ -75,7 +75,7 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     assert_eq!(delivered.header("content-length"), Some(&*body.len().to_string()));
     assert_eq!(delivered.header("slimfaas-element-id"), answer.header("slimfaas-element-id"));
     assert!(delivered.body == body, "another body");
-    until_no_files(&folder)?;
+    until_no_files(&dir)?;
     let peak = gateway.peak_memory()?;
     assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
     // Another task updates the counter.
@@ -92,13 +92,13 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     assert_eq!(delivered.header("content-length"), Some(&*(3 * MIB + 1).to_string()));
     assert_eq!(delivered.header("transfer-encoding"), None);
     assert!(delivered.body == body[..3 * MIB + 1], "another body");
-    until_no_files(&folder)
+    until_no_files(&dir)
 }
 
 #[test]
 fn an_accepted_large_body_survives_a_kill() -> Result<()> {
-    let (function, folder) = (loopback(claim_ports(1)?), Scratch::new("store")?);
-    let first = gateway(function, &folder).start()?;
+    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let first = gateway(function, &dir).start()?;
     let body = content(8 * MIB + 7);
     for path in ["/async-function/f/1", "/async-function/f/2"] {
         assert_eq!(client::post(first.address, path, &body)?.status, 202);
@@ -107,36 +107,36 @@ fn an_accepted_large_body_survives_a_kill() -> Result<()> {
     let mut begun = Connection::open(first.address)?;
     begun.send(head(8 * MIB))?;
     begun.send(&body[..4 * MIB])?;
-    eventually("it is being written", LIMIT, || Ok((files(&folder)? == 3).then_some(())))?;
+    eventually("it is being written", LIMIT, || Ok((files(&dir)? == 3).then_some(())))?;
     // Dropping a gateway is a kill -9.
     drop(first);
     let backend = Backend::start_at(function, |_| ok("done"))?;
-    let _second = gateway(function, &folder).start()?;
+    let _second = gateway(function, &dir).start()?;
     for delivered in requests(&backend, 2)? {
         assert!(delivered.body == body, "another body");
     }
-    until_no_files(&folder)
+    until_no_files(&dir)
 }
 
 #[test]
 fn every_try_gets_the_whole_body() -> Result<()> {
-    let folder = Scratch::new("store")?;
+    let dir = Scratch::new("store")?;
     let backend = Backend::start(|request| match request.header("slimfaas-try-number") {
         Some("1") => keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n"),
         _ => ok("done"),
     })?;
-    let gateway = gateway(backend.address, &folder).start()?;
+    let gateway = gateway(backend.address, &dir).start()?;
     let body = content(2 * MIB);
     assert_eq!(client::post(gateway.address, "/async-function/f/x", &body)?.status, 202);
     let tries = requests(&backend, 2)?;
     assert!(tries.iter().all(|request| request.body == body), "another body");
-    until_no_files(&folder)
+    until_no_files(&dir)
 }
 
 #[test]
 fn limits_hold_before_the_body_is_read() -> Result<()> {
-    let (function, folder) = (loopback(claim_ports(1)?), Scratch::new("store")?);
-    let gateway = gateway(function, &folder)
+    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let gateway = gateway(function, &dir)
         .set("SlimFaas__Queue__BodyBytes", "2MiB")
         .set("SlimFaas__Queue__BytesPerFunction", "3MiB")
         .start()?;
@@ -150,7 +150,7 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
     let mut chunks = begin_chunks(&gateway, &exact[..1_100_000])?;
     assert_eq!(chunks.answer()?.status, 429);
     assert_eq!(client::post(gateway.address, "/async-function/f/x", &exact[..300_000])?.status, 202);
-    eventually("nothing of the refused ones is left", LIMIT, || Ok((files(&folder)? == 2).then_some(())))?;
+    eventually("nothing of the refused ones is left", LIMIT, || Ok((files(&dir)? == 2).then_some(())))?;
 
     let limited = Scratch::new("store")?;
     let small = Fixed::at(function)
@@ -165,12 +165,12 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
 
 #[test]
 fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
-    let (function, folder) = (loopback(claim_ports(1)?), Scratch::new("store")?);
+    let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
     let body = content(MIB);
-    let first = gateway(function, &folder).start()?;
+    let first = gateway(function, &dir).start()?;
     assert_eq!(client::post(first.address, "/async-function/f/x", &body)?.status, 202);
     drop(first);
-    let full = gateway(function, &folder).set("SlimFaas__Queue__DiskReserveBytes", "1000TiB").start()?;
+    let full = gateway(function, &dir).set("SlimFaas__Queue__DiskReserveBytes", "1000TiB").start()?;
     for length in [1, 2 * MIB] {
         let answer = client::request(full.address, &head(length))?;
         assert_eq!((answer.status, answer.header("retry-after")), (507, Some("30")), "{}", answer.text());
@@ -178,19 +178,19 @@ fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
     assert_eq!(full.metric("slimfaas_rejections_total", &["storage-full"])?, 2);
     let backend = Backend::start_at(function, |_| ok("done"))?;
     assert!(requests(&backend, 1)?[0].body == body, "another body");
-    until_no_files(&folder)
+    until_no_files(&dir)
 }
 
 #[test]
 fn an_upload_that_breaks_off_leaves_nothing() -> Result<()> {
-    let (backend, folder) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(backend.address, &folder).start()?;
+    let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
+    let gateway = gateway(backend.address, &dir).start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(head(2 * MIB))?;
     connection.send(content(MIB))?;
-    eventually("it is being written", LIMIT, || Ok((files(&folder)? == 1).then_some(())))?;
+    eventually("it is being written", LIMIT, || Ok((files(&dir)? == 1).then_some(())))?;
     drop(connection);
-    until_no_files(&folder)?;
+    until_no_files(&dir)?;
     eventually("it is counted", LIMIT, || {
         let count = gateway.metric("slimfaas_bodies_refused_total", &["abandoned"])?;
         Ok((count == 1).then_some(()))

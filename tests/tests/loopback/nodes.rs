@@ -19,7 +19,7 @@ const KEY: &str = "loopback-loopback-loopback-loopback";
 
 const CALL: &str = "/async-function/f/x";
 
-/// Three gateways in front of `function`, each with a folder in `scratch`.
+/// Three gateways in front of `function`, each with a directory in `scratch`.
 pub(super) struct Nodes<'a> {
     function: SocketAddr,
     scratch: &'a Scratch,

@@ -26,15 +26,15 @@ fn ask(gateway: &Gateway, method: &str, path: &str) -> Result<Value> {
 #[test]
 fn reads_everything_that_format_2_holds() -> Result<()> {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/store-format-2");
-    let folder = Scratch::new("old-store")?;
+    let dir = Scratch::new("old-store")?;
     let mut unpack = Command::new("tar");
     unpack.args(["--extract", "--gzip", "--file"]).arg(fixture.join("store.tar.gz"));
-    let (unpacked, said) = run("tar", unpack.arg("--directory").arg(folder.path()), LIMIT, folder.path())?;
+    let (unpacked, said) = run("tar", unpack.arg("--directory").arg(dir.path()), LIMIT, dir.path())?;
     assert!(unpacked, "{said}");
-    let token = folder.path().join("token");
+    let token = dir.path().join("token");
     std::fs::write(&token, TOKEN)?;
     let manifest = std::fs::read_to_string(fixture.join("slimfaas.local.yaml"))?;
-    let store = folder.path().join("store").display().to_string();
+    let store = dir.path().join("store").display().to_string();
     let environment =
         [("SlimFaas__Store__Directory", store.as_str()), ("SlimFaas__AdminTokenFile", &token.display().to_string())];
     let gateway = Gateway::local_manifest(&manifest, &environment)?;
@@ -62,7 +62,7 @@ fn reads_everything_that_format_2_holds() -> Result<()> {
 
     // Their bodies too, of which one is a file that is checked before it is sent.
     ask(&gateway, "POST", "/async-functions/paused/resume")?;
-    eventually("the stored calls are delivered", LIMIT, || {
+    eventually("the queued requests are delivered", LIMIT, || {
         Ok((gateway.metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""])? == 3).then_some(()))
     })?;
     assert_eq!(ask(&gateway, "GET", "/async-functions/paused/queue")?["Ready"], 0);

@@ -40,11 +40,11 @@ fn at(backend: &Backend) -> String {
     format!("http://{}", backend.address)
 }
 
-fn start(functions: Fixed<'_>, folder: &Scratch) -> Result<Gateway> {
-    std::fs::write(folder.path().join("token"), TOKEN)?;
+fn start(functions: Fixed<'_>, dir: &Scratch) -> Result<Gateway> {
+    std::fs::write(dir.path().join("token"), TOKEN)?;
     functions
-        .set("SlimFaas__Store__Directory", folder.path().join("store").display())
-        .set("SlimFaas__AdminTokenFile", folder.path().join("token").display())
+        .set("SlimFaas__Store__Directory", dir.path().join("store").display())
+        .set("SlimFaas__AdminTokenFile", dir.path().join("token").display())
         .start()
 }
 
@@ -66,13 +66,13 @@ fn await_paths(gateway: &Gateway, expected: &[&str]) -> Result<()> {
 
 #[test]
 fn each_caller_gets_the_operations_that_it_may_use() -> Result<()> {
-    let (backend, folder) = (serve(&document())?, Scratch::new("openapi")?);
+    let (backend, dir) = (serve(&document())?, Scratch::new("openapi")?);
     let rules = json!({ "SlimFaas/PathsStartWithVisibility": "Private:/admin" });
     let functions = Fixed::new()
         .function("shop", at(&backend), &rules)
         .function("vault", at(&backend), &json!({ "SlimFaas/DefaultVisibility": "Private" }))
         .function("quiet", at(&backend), &json!({ "SlimFaas/OpenApi": "none" }));
-    let gateway = start(functions, &folder)?;
+    let gateway = start(functions, &dir)?;
 
     let all = [
         "/function/shop/admin/users",
@@ -113,7 +113,7 @@ fn each_caller_gets_the_operations_that_it_may_use() -> Result<()> {
 
 #[test]
 fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()> {
-    let folder = Scratch::new("openapi")?;
+    let dir = Scratch::new("openapi")?;
     let page = Backend::start(|_| ok("<!doctype html>"))?;
     let large = Backend::start(|_| ok(&format!("{{\"openapi\": \"3.0.0\", \"x\": \"{}\"}}", "x".repeat(2 << 20))))?;
     let silent = Backend::start(|_| {
@@ -127,7 +127,7 @@ fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()>
         .function("misnamed", at(&good), &json!({ "SlimFaas/OpenApi": "/openapi" }))
         .function("page", at(&page), &json!({}))
         .function("silent", at(&silent), &json!({}));
-    let gateway = start(functions, &folder)?;
+    let gateway = start(functions, &dir)?;
     await_paths(&gateway, &["/function/good/admin/users", "/function/good/orders"])?;
     let missing = eventually("all reasons", LIMIT, || {
         let document: Value = serde_json::from_slice(&gateway.get("/openapi.json")?.body)?;
@@ -147,14 +147,14 @@ fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()>
 #[test]
 fn documents_are_kept_up_to_their_limit() -> Result<()> {
     const FUNCTIONS: usize = 36;
-    let folder = Scratch::new("openapi")?;
+    let dir = Scratch::new("openapi")?;
     let mut document = r#"{"openapi":"3.0.3","paths":{"/x":{"get":{"summary":""#.to_owned();
     document.push_str(&"x".repeat(2_000_000 - document.len() - 5));
     document.push_str("\"}}}}");
     let backend = Backend::start(move |_| ok(&document))?;
     let names: Vec<String> = (10..10 + FUNCTIONS).map(|number| format!("f{number}")).collect();
     let functions = names.iter().fold(Fixed::new(), |all, name| all.function(name, at(&backend), &json!({})));
-    let gateway = start(functions, &folder)?;
+    let gateway = start(functions, &dir)?;
     // A function that answers too late on a busy machine is asked again with a later request.
     eventually("33 stored documents", LIMIT * 6, || {
         gateway.get("/openapi.json?function=f10")?;

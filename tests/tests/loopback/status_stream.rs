@@ -8,7 +8,7 @@ use slimfaas_tests::report::line;
 
 use super::backend::{Backend, keep};
 use super::client::{self, Connection, status_of};
-use super::dashboard::Site;
+use super::dashboard::Fixture;
 
 const ADMIN: &str = "Authorization: Bearer administrator-administrator-1234\r\n";
 
@@ -19,8 +19,8 @@ const MEASURED: Duration = Duration::from_secs(4);
 struct Events(Connection);
 
 impl Events {
-    fn open(site: &Site, query: &str, headers: &str) -> Result<(u16, Self)> {
-        let mut connection = Connection::open(site.gateway.address)?;
+    fn open(fixture: &Fixture, query: &str, headers: &str) -> Result<(u16, Self)> {
+        let mut connection = Connection::open(fixture.gateway.address)?;
         connection.send(format!("GET /status-functions-stream{query} HTTP/1.1\r\nHost: h\r\n{headers}\r\n"))?;
         let head = connection.head()?;
         if status_of(&head)? == 200 {
@@ -45,8 +45,8 @@ impl Events {
 
 #[test]
 fn outsiders_see_public_functions_only() -> Result<()> {
-    let site = Site::start(&[])?;
-    let (_, mut events) = Events::open(&site, "?changes=true", "")?;
+    let fixture = Fixture::start(&[])?;
+    let (_, mut events) = Events::open(&fixture, "?changes=true", "")?;
     let (event, data) = events.next()?.context("an event")?;
     assert_eq!(event, "state");
     for hidden in ["closed", "127.0.0.1", "slimfaas-0"] {
@@ -59,12 +59,12 @@ fn outsiders_see_public_functions_only() -> Result<()> {
 
 #[test]
 fn administrators_follow_changes() -> Result<()> {
-    let site = Site::start(&[])?;
-    let (_, mut events) = Events::open(&site, "?changes=true", ADMIN)?;
+    let fixture = Fixture::start(&[])?;
+    let (_, mut events) = Events::open(&fixture, "?changes=true", ADMIN)?;
     let (event, data) = events.next()?.context("an event")?;
     let state: Value = serde_json::from_str(&data)?;
     assert_eq!((event.as_str(), state["Functions"].as_array().map(Vec::len)), ("state", Some(2)));
-    assert_eq!(site.gateway.get("/function/open/x")?.status, 200);
+    assert_eq!(fixture.gateway.get("/function/open/x")?.status, 200);
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let (event, data) = events.next()?.context("an event")?;
@@ -81,22 +81,22 @@ fn administrators_follow_changes() -> Result<()> {
 
 #[test]
 fn has_a_limit_of_clients() -> Result<()> {
-    let site = Site::start(&[("SlimFaas__StatusStream__MaxSseClients", "2")])?;
-    let open: Vec<_> = (0..2).map(|_| Events::open(&site, "", "")).collect::<Result<_>>()?;
+    let fixture = Fixture::start(&[("SlimFaas__StatusStream__MaxSseClients", "2")])?;
+    let open: Vec<_> = (0..2).map(|_| Events::open(&fixture, "", "")).collect::<Result<_>>()?;
     assert!(open.iter().all(|(status, _)| *status == 200));
-    assert_eq!(Events::open(&site, "", "")?.0, 429);
-    assert_eq!(Events::open(&site, "", ADMIN)?.0, 200, "people with a token have a limit of their own");
-    assert_eq!(site.gateway.metric("slimfaas_budget_refused_total", &["budget=\"anonymous_viewers\""])?, 1);
+    assert_eq!(Events::open(&fixture, "", "")?.0, 429);
+    assert_eq!(Events::open(&fixture, "", ADMIN)?.0, 200, "people with a token have a limit of their own");
+    assert_eq!(fixture.gateway.metric("slimfaas_budget_refused_total", &["budget=\"anonymous_viewers\""])?, 1);
     Ok(())
 }
 
 #[test]
 fn ends_when_the_gateway_ends() -> Result<()> {
-    let mut site = Site::start(&[])?;
-    let (_, mut events) = Events::open(&site, "", "")?;
+    let mut fixture = Fixture::start(&[])?;
+    let (_, mut events) = Events::open(&fixture, "", "")?;
     assert!(events.next()?.is_some());
     let begin = Instant::now();
-    assert_eq!(site.gateway.terminate()?.code(), Some(0), "{}", site.gateway.log());
+    assert_eq!(fixture.gateway.terminate()?.code(), Some(0), "{}", fixture.gateway.log());
     assert!(begin.elapsed() < Duration::from_secs(10), "the stream delayed the end");
     while events.next()?.is_some() {}
     Ok(())
@@ -108,17 +108,17 @@ fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
     let backend = Backend::start(|_request| keep("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"))?;
     let function = |number| json!({ "Name": format!("f{number:03}"), "Url": format!("http://{}", backend.address) });
     let functions = json!({ "Functions": (0..1000).map(function).collect::<Vec<_>>() }).to_string();
-    let site = Site::start(&[("MOCK_KUBERNETES_FUNCTIONS", &functions)])?;
+    let fixture = Fixture::start(&[("MOCK_KUBERNETES_FUNCTIONS", &functions)])?;
     let mut costs = Vec::new();
     for count in [0, 1, 100] {
         let mut viewers: Vec<Events> = Vec::new();
         for _ in 0..count {
-            let (_, mut events) = Events::open(&site, "?changes=true", ADMIN)?;
+            let (_, mut events) = Events::open(&fixture, "?changes=true", ADMIN)?;
             let (_, state) = events.next()?.context("an event")?;
             assert!(state.contains("f999"), "{} bytes", state.len());
             viewers.push(events);
         }
-        let (begin, before) = (Instant::now(), site.gateway.cpu_time()?);
+        let (begin, before) = (Instant::now(), fixture.gateway.cpu_time()?);
         let follow = |mut events: Events| {
             move || -> Result<usize> {
                 let mut bytes = 0;
@@ -131,12 +131,12 @@ fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
         let followers: Vec<_> = viewers.into_iter().map(|events| std::thread::spawn(follow(events))).collect();
         while begin.elapsed() < MEASURED {
             for number in (0..1000).step_by(10) {
-                assert_eq!(site.gateway.get(format!("/function/f{number:03}/x"))?.status, 200);
+                assert_eq!(fixture.gateway.get(format!("/function/f{number:03}/x"))?.status, 200);
             }
             std::thread::sleep(Duration::from_millis(500));
         }
         let seconds = begin.elapsed().as_secs_f64();
-        let cpu = 100.0 * site.gateway.cpu_time()?.saturating_sub(before).as_secs_f64() / seconds;
+        let cpu = 100.0 * fixture.gateway.cpu_time()?.saturating_sub(before).as_secs_f64() / seconds;
         let read = followers.into_iter().map(|follower| follower.join().expect("it does not panic"));
         let bytes = read.sum::<Result<usize>>()? as f64 / seconds / f64::from(count.max(1));
         line(format!("{count} viewers: {cpu:.1} % of a core, {:.1} KiB/s each", bytes / 1024.0));

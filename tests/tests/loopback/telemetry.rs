@@ -105,7 +105,7 @@ fn check_traces(protocol: &str) -> Result<()> {
     let sent = format!("00-{}-{}-01", "a".repeat(32), client["spanId"].as_str().context("an id")?);
     assert!(headers.contains(&sent), "{sent}\n{headers}");
 
-    // A stored call that fails twice: both attempts belong to the request that stored it.
+    // A queued request that fails twice: both attempts belong to the request that stored it.
     let stored = send(&gateway, "POST", "/async-function/fun/status/500", 'b')?;
     let spans = trace(&collector, 'b', 4)?;
     let producer = find(&spans, PRODUCER, "send fun");

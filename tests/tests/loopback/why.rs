@@ -23,9 +23,9 @@ const FUNCTIONS: &str = r#"  fun:
     annotations: { SlimFaas/Function: "true" }
 "#;
 
-/// A gateway that keeps its files in `folder`.
-fn gateway(folder: &Scratch) -> Result<Gateway> {
-    let (store, token) = (folder.path().join("store"), folder.path().join("token"));
+/// A gateway that keeps its files in `dir`.
+fn gateway(dir: &Scratch) -> Result<Gateway> {
+    let (store, token) = (dir.path().join("store"), dir.path().join("token"));
     std::fs::write(&token, TOKEN)?;
     let (store, token) = (store.display().to_string(), token.display().to_string());
     Gateway::local_with(FUNCTIONS, &[("SlimFaas__Store__Directory", &store), ("SlimFaas__AdminTokenFile", &token)])
@@ -45,8 +45,8 @@ fn texts(history: &Value) -> Vec<&str> {
 
 #[test]
 fn history_says_why() -> Result<()> {
-    let folder = Scratch::new("why")?;
-    let mut gateway = gateway(&folder)?;
+    let dir = Scratch::new("why")?;
+    let mut gateway = gateway(&dir)?;
     assert_eq!(gateway.get("/status-function/fun/history")?.status, 404, "only for callers inside and administrators");
     assert_eq!(history(&gateway, "fun")?["State"], "Asleep");
 
@@ -71,7 +71,7 @@ fn history_says_why() -> Result<()> {
     assert_eq!(asleep["Until"], Value::Null);
 
     gateway.terminate()?;
-    let next = self::gateway(&folder)?;
+    let next = self::gateway(&dir)?;
     let kept = history(&next, "fun")?;
     assert_eq!(texts(&kept), texts(&asleep), "{}", next.log());
     Ok(())
@@ -79,8 +79,8 @@ fn history_says_why() -> Result<()> {
 
 #[test]
 fn broken_function_says_what_to_check() -> Result<()> {
-    let folder = Scratch::new("why-broken")?;
-    let gateway = gateway(&folder)?;
+    let dir = Scratch::new("why-broken")?;
+    let gateway = gateway(&dir)?;
     assert_eq!(client::request(gateway.address, "POST /wake-function/broken HTTP/1.1\r\nHost: h\r\n\r\n")?.status, 204);
     let broken = eventually("attention", LIMIT, || {
         let history = history(&gateway, "broken")?;
@@ -91,8 +91,8 @@ fn broken_function_says_what_to_check() -> Result<()> {
 
     let mut why = Command::new(tools::gateway_binary()?);
     why.args(["why", "broken", "--url", &format!("http://{}", gateway.address)]);
-    why.arg("--token-file").arg(folder.path().join("token"));
-    let (succeeded, text) = run("why", &mut why, LIMIT, folder.path())?;
+    why.arg("--token-file").arg(dir.path().join("token"));
+    let (succeeded, text) = run("why", &mut why, LIMIT, dir.path())?;
     assert!(succeeded && text.starts_with(&format!("▲ broken attention\n  {reason}\n")), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     Ok(())

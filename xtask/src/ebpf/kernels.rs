@@ -22,15 +22,15 @@ const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Downloads missing kernels. Skips releases that the mirror no longer has.
 pub(super) fn install() -> Result<()> {
-    let folder = tools::folder()?.join("kernels");
-    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    let dir = tools::dir()?.join("kernels");
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     for (release, version) in RELEASES {
         let has = |name: &str| -> Result<bool> {
             let prefix = format!("{name}-{version}.");
-            Ok(fs::read_dir(&folder)?.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)))
+            Ok(fs::read_dir(&dir)?.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)))
         };
         if !(has("vmlinuz")? && has("zram")?)
-            && let Err(error) = download(&folder, release, version)
+            && let Err(error) = download(&dir, release, version)
         {
             progress(&format!("skipped the kernel of {release}: {error:#}"));
         }
@@ -39,9 +39,9 @@ pub(super) fn install() -> Result<()> {
 }
 
 /// Uses package lists of its own, so that the machine's are left unchanged.
-fn download(folder: &Path, release: &str, version: &str) -> Result<()> {
+fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
     progress(&format!("downloading Linux {version} of {release}"));
-    let work = folder.join(format!("{release}.partial"));
+    let work = dir.join(format!("{release}.partial"));
     for part in ["lists/partial", "cache/archives/partial", "tree"] {
         fs::create_dir_all(work.join(part))?;
     }
@@ -69,10 +69,10 @@ fn download(folder: &Path, release: &str, version: &str) -> Result<()> {
     output(Command::new("dpkg-deb").arg("-x").arg(package).arg(work.join("tree")))?;
     for entry in fs::read_dir(work.join("tree/boot"))?.flatten() {
         if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
-            fs::rename(entry.path(), folder.join(entry.file_name()))?;
+            fs::rename(entry.path(), dir.join(entry.file_name()))?;
         }
     }
-    let versions = ["tree/lib/modules", "tree/usr/lib/modules"].map(|folder| fs::read_dir(work.join(folder)));
+    let versions = ["tree/lib/modules", "tree/usr/lib/modules"].map(|dir| fs::read_dir(work.join(dir)));
     for modules in versions.into_iter().flatten().flatten().flatten() {
         for module in MODULES {
             let file = modules.path().join("kernel").join(format!("{module}.ko"));
@@ -83,7 +83,7 @@ fn download(folder: &Path, release: &str, version: &str) -> Result<()> {
             if file.is_file() {
                 let name = module.rsplit('/').next().unwrap_or(module);
                 let version = modules.file_name();
-                fs::rename(file, folder.join(format!("{name}-{}.ko", version.to_string_lossy())))?;
+                fs::rename(file, dir.join(format!("{name}-{}.ko", version.to_string_lossy())))?;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Finds a compiler for kernel programs. The toolchain of `rust-toolchain.toml` has no core library for their target.
+//! Finds a compiler for eBPF programs. The toolchain of `rust-toolchain.toml` has no core library for their target.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub(super) const DEBIAN_PACKAGES: &[&str] =
     &["rustc-web", "libstd-rust-web-dev-bpf", "llvm-22-dev", "libpolly-22-dev", "libzstd-dev", "zlib1g-dev"];
 
 const ADVICE: &str = "\
-no compiler for kernel programs found. Install one of:
+no compiler for eBPF programs found. Install one of:
   Debian 12:  apt-get install rustc-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev libzstd-dev zlib1g-dev
   elsewhere:  rustup toolchain install nightly --profile minimal --component rust-src, and LLVM of nightly's major
               version with its headers
@@ -83,14 +83,14 @@ impl Toolchain {
     }
 }
 
-/// The installation folder of one LLVM version on Debian.
+/// The installation directory of one LLVM version on Debian.
 pub(super) fn llvm_prefix(version: u32) -> PathBuf {
     path_variable("LLVM_PREFIX").unwrap_or_else(|| PathBuf::from(format!("/usr/lib/llvm-{version}")))
 }
 
 fn prebuilt(rustc: &Path) -> Option<Toolchain> {
-    let folder = output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
-    let mut files = std::fs::read_dir(folder.trim()).ok()?.flatten();
+    let dir = output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
+    let mut files = std::fs::read_dir(dir.trim()).ok()?.flatten();
     let has_core = files.any(|entry| entry.file_name().to_string_lossy().starts_with("libcore-"));
     let llvm = llvm_version(&output(Command::new(rustc).arg("-vV")).ok()?)?;
     has_core.then(|| Toolchain { kind: CompilerKind::Prebuilt(rustc.to_owned()), llvm })

@@ -3,7 +3,7 @@
 use super::Finding;
 use super::source::{NamedPath, Token, paths, production_tokens};
 
-/// The folders of the gateway (and the files beside them), from the ground up. Each imports only what stands before it, so
+/// The directories of the gateway (and the files beside them), from the ground up. Each imports only what stands before it, so
 /// there is no cycle between them.
 const ORDER: &[&str] = &[
     "clock",
@@ -120,7 +120,7 @@ const OWNERS: &[(&str, &str)] = &[
     ("snow", "peer::noise"),
 ];
 
-/// The gateway's source folder, as git names it.
+/// The gateway's source directory, as git names it.
 pub(crate) const GATEWAY_SOURCE: &str = "slimfaas-gateway/src/";
 
 /// Everything that `file` of the gateway (a path below the repository's root) names and should not.
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_does_not_import_one_above_it() {
+    fn a_dir_does_not_import_one_above_it() {
         for (module, code, named) in [
             ("proxy/wake", "use crate::cluster::Cluster;", "cluster::Cluster"),
             ("proxy/upstream", "use super::super::store::raft::Peer;", "store::raft::Peer"),
@@ -254,8 +254,8 @@ mod tests {
             // `queue` imports `store`: this would close a cycle.
             ("store/raft/log", "use crate::queue::worker::Worker;", "queue::worker::Worker"),
         ] {
-            let folder = module.split('/').next().unwrap();
-            let problem = format!("1: `{folder}` may not import `{named}`, which stands above it");
+            let dir = module.split('/').next().unwrap();
+            let problem = format!("1: `{dir}` may not import `{named}`, which stands above it");
             let mut findings = Vec::new();
             check(&format!("{GATEWAY_SOURCE}{module}.rs"), code, &mut findings);
             assert!(findings[0].to_string().ends_with(&problem), "{module}: {findings:?}");

@@ -1,5 +1,5 @@
 //! The documents that a newcomer looks for exist, and the maps of the tree are true: each module stands in
-//! ARCHITECTURE.md, and each file and folder that a map names exists.
+//! ARCHITECTURE.md, and each file and directory that a map names exists.
 
 use super::Finding;
 use super::imports::GATEWAY_SOURCE;
@@ -20,7 +20,7 @@ pub(crate) fn check_documents(files: &[String], findings: &mut Vec<Finding>) {
 /// Checks the text of one map against `files`, all of the repository.
 pub(crate) fn check_map(map: &str, text: &str, files: &[String], findings: &mut Vec<Finding>) {
     let named: Vec<&str> = text.split('`').skip(1).step_by(2).collect();
-    // Names may leave out the first folders.
+    // Names may leave out the first directories.
     let files: Vec<String> = files.iter().map(|file| format!("/{file}")).collect();
     let is_there =
         |path: &str| files.iter().any(|file| file.ends_with(path) || path.ends_with('/') && file.contains(path));

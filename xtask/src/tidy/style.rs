@@ -10,14 +10,14 @@ const LINES_MAX: usize = 800;
 const UNSAFE_PLACES: &[(&str, &str)] = &[
     ("slimfaas-gateway/src/agent/kernel/attach.rs", "two calls of bpf(2) that no crate offers for all our programs"),
     ("slimfaas-gateway/src/net/socket_options.rs", "two socket options that no crate offers"),
-    ("slimfaas-ebpf/src/programs", "kernel programs call the kernel's helpers"),
+    ("slimfaas-ebpf/src/programs", "eBPF programs call the kernel's helpers"),
 ];
 
 /// Files whose blanks are not ours: Markdown's two-space line break, snapshots, and other tools' formats.
 const FOREIGN_BLANKS: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
 
 /// Tops of absolute paths that exist on one person's machine only. Without their slashes, so that this file passes.
-const MACHINE_FOLDERS: &[&str] = &["work", "root", "home", "Users"];
+const MACHINE_DIRS: &[&str] = &["work", "root", "home", "Users"];
 
 /// Hosts of package registries, in halves for the same reason: which mirror to ask is a machine's setting.
 const REGISTRY_HOSTS: &[(&str, &str)] = &[
@@ -87,8 +87,8 @@ fn is_test_module(file: &str) -> bool {
 
 fn machine_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     for (index, line) in text.lines().enumerate() {
-        if let Some(folder) = MACHINE_FOLDERS.iter().find(|folder| names_folder(line, folder)) {
-            findings.push(Finding::at(file, index + 1, format!("names a machine's own folder: /{folder}")));
+        if let Some(dir) = MACHINE_DIRS.iter().find(|dir| names_dir(line, dir)) {
+            findings.push(Finding::at(file, index + 1, format!("names a machine's own directory: /{dir}")));
         }
         for (name, domain) in REGISTRY_HOSTS {
             let host = format!("{name}{domain}");
@@ -99,9 +99,9 @@ fn machine_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether `line` holds the absolute path `/folder` or something below it; `a/folder` and `/folders` are others.
-fn names_folder(line: &str, folder: &str) -> bool {
-    let path = format!("/{folder}");
+/// Whether `line` holds the absolute path `/dir` or something below it; `a/dir` and `/dirs` are others.
+fn names_dir(line: &str, dir: &str) -> bool {
+    let path = format!("/{dir}");
     line.match_indices(&path).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         let after = line[at + path.len()..].chars().next();
@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn machines_stay_out() {
         let paths = |start: &str| format!("cd /{start}/x\n");
-        check_text("a.sh", &paths("work"), &["a.sh:1: names a machine's own folder: /work"]);
-        check_text("a.sh", &paths("home"), &["a.sh:1: names a machine's own folder: /home"]);
+        check_text("a.sh", &paths("work"), &["a.sh:1: names a machine's own directory: /work"]);
+        check_text("a.sh", &paths("home"), &["a.sh:1: names a machine's own directory: /home"]);
         check_text("a.sh", "a/work/b ./root/c $HOME/home/d /workers/e https://x/home /root\n", &[]);
         let host = ["pypi", ".org"].concat();
         let expected = format!("a.txt:1: names a package registry's host: {host}");

@@ -1,6 +1,6 @@
-// fileserver serves the files of a folder as Go programs usually do it: what the gateway's rules for paths must hold for.
+// fileserver serves the files of a directory as Go programs usually do it: what the gateway's rules for paths must hold for.
 //
-//	fileserver ADDRESS FOLDER
+//	fileserver ADDRESS DIRECTORY
 package main
 
 import (

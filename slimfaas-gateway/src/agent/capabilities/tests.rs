@@ -156,7 +156,7 @@ fn text_names_what_is_missing_and_the_next_step() {
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(
         lines[0],
-        "In-kernel identity cannot run on this node, according to its kernel version and this process's rights."
+        "In-kernel identity cannot run on this node, according to its kernel version and this process's permissions."
     );
     assert_eq!(lines[2], "ok       kernel version   6.1.0-28-amd64");
     assert_eq!(lines[4], "missing  CAP_BPF          not effective");

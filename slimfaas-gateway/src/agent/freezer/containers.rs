@@ -70,7 +70,7 @@ impl Containers {
         result
     }
 
-    /// Processor time of all processes so far.
+    /// CPU time of all processes so far.
     pub(super) fn busy(&self) -> io::Result<Duration> {
         let text = fs::read_to_string(self.pod.join("cpu.stat"))?;
         let micros = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
@@ -231,7 +231,7 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
 fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
     let below = |root: &Path| Some(root.parent()?.join("memory").join(cgroup.strip_prefix(root).ok()?));
     let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
-    let roots = cgroup.ancestors().filter(|folder| !is_there(&folder.join("cgroup.type")));
+    let roots = cgroup.ancestors().filter(|dir| !is_there(&dir.join("cgroup.type")));
     let found = roots.filter_map(below).map(|twin| twin.join("memory.force_empty")).find(is_there);
     let missing = || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
     fs::write(found.ok_or_else(missing)?, "0").map(|()| true)
@@ -268,10 +268,10 @@ mod tests {
 
     #[test]
     fn commands_of_the_runtime_are_noticed() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let write = |path: &str, text: &str| {
-            let path = folder.path().join(path);
-            fs::create_dir_all(path.parent().expect("in a folder")).expect("a folder");
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().expect("in a directory")).expect("a directory");
             fs::write(path, text).expect("written");
         };
         for (cgroup, processes) in [("sandbox", "10\n"), ("main", "20\n21\n22\n"), ("side", "30\n")] {
@@ -281,9 +281,9 @@ mod tests {
         for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
             write(&format!("proc/{process}/stat"), &format!("{process} (a ) b) S {parent} 1 1"));
         }
-        let pod = folder.path().join("pod");
+        let pod = dir.path().join("pod");
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
-        let has_command = || containers.has_command(&folder.path().join("proc"), &containers.processes());
+        let has_command = || containers.has_command(&dir.path().join("proc"), &containers.processes());
         assert!(!has_command());
         write("pod/main/cgroup.procs", "20\n21\n22\n23\n");
         write("proc/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
@@ -295,8 +295,8 @@ mod tests {
 
     #[test]
     fn pending_signals_are_seen() {
-        let proc = tempfile::tempdir().expect("a folder");
-        fs::create_dir(proc.path().join("7")).expect("a folder");
+        let proc = tempfile::tempdir().expect("a directory");
+        fs::create_dir(proc.path().join("7")).expect("a directory");
         for (pending, expected) in [("0000000000004000", true), ("0000000000000004", true), ("0000000000010000", false)]
         {
             let text = format!("Name:\tjava\nSigPnd:\t0000000000000000\nShdPnd:\t{pending}\n");
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn some_swap_space_stays_free() {
-        let proc = tempfile::tempdir().expect("a folder");
+        let proc = tempfile::tempdir().expect("a directory");
         for (total, free, expected) in [(0, 0, false), (1000, 101, true), (1000, 100, false)] {
             let text = format!("MemTotal: 9 kB\nSwapTotal:   {total} kB\nSwapFree:    {free} kB\n");
             fs::write(proc.path().join("meminfo"), text).expect("written");

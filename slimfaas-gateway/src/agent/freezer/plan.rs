@@ -34,7 +34,7 @@ const PAGE_OUT_AGAIN: Duration = Duration::from_secs(10);
 const TRIES_MAX: Duration = Duration::from_secs(300);
 /// How long it is left alone then.
 const UNFIT: Duration = Duration::from_secs(3600);
-/// Processor time of a pod that does nothing: one part in so many.
+/// CPU time of a pod that does nothing: one part in so many.
 const IDLE_PART: u32 = 100;
 
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ enum Memory {
 pub struct Look {
     pub at: Instant,
     pub arrivals: Arrivals,
-    /// Processor time of all its processes so far.
+    /// CPU time of all its processes so far.
     pub busy: Duration,
     /// The runtime executes a command in one of its containers, such as a probe. In a frozen one it would hang.
     pub has_command: bool,

@@ -19,21 +19,21 @@ const WATCHDOG: &str = "watchdog.lock";
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Held for as long as the file is open. The watchdog holds it only for moments, so this does not wait long.
-pub(super) fn lock_as_agent(folder: &Path) -> io::Result<File> {
-    lock(&folder.join(AGENT), FlockOperation::LockExclusive)
+pub(super) fn lock_as_agent(dir: &Path) -> io::Result<File> {
+    lock(&dir.join(AGENT), FlockOperation::LockExclusive)
 }
 
-pub(super) fn is_running(folder: &Path) -> bool {
-    let free = lock(&folder.join(WATCHDOG), FlockOperation::NonBlockingLockExclusive);
+pub(super) fn is_running(dir: &Path) -> bool {
+    let free = lock(&dir.join(WATCHDOG), FlockOperation::NonBlockingLockExclusive);
     free.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 /// Runs until the process is killed. `root`: of the cgroup v2 hierarchy.
 #[expect(clippy::disallowed_methods, reason = "the process does nothing else")]
-pub fn watch(folder: &Path, root: &Path) -> io::Result<()> {
-    let _own = lock(&folder.join(WATCHDOG), FlockOperation::LockExclusive)?;
+pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
+    let _own = lock(&dir.join(WATCHDOG), FlockOperation::LockExclusive)?;
     loop {
-        let agent = lock_as_agent(folder)?;
+        let agent = lock_as_agent(dir)?;
         match containers::thaw_all(root) {
             Ok(0) => {}
             Ok(containers) => tracing::warn!(containers, "no agent runs; thawed its frozen containers"),
@@ -45,8 +45,8 @@ pub fn watch(folder: &Path, root: &Path) -> io::Result<()> {
 }
 
 fn lock(path: &Path, operation: FlockOperation) -> io::Result<File> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     rustix::fs::flock(&file, operation)?;
@@ -59,11 +59,11 @@ mod tests {
 
     #[test]
     fn locks_tell_who_runs() {
-        let folder = tempfile::tempdir().expect("a folder");
-        assert!(!is_running(folder.path()));
-        let watchdog = lock(&folder.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");
-        assert!(is_running(folder.path()));
+        let dir = tempfile::tempdir().expect("a directory");
+        assert!(!is_running(dir.path()));
+        let watchdog = lock(&dir.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");
+        assert!(is_running(dir.path()));
         drop(watchdog);
-        assert!(!is_running(folder.path()));
+        assert!(!is_running(dir.path()));
     }
 }

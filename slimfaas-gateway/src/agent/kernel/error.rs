@@ -12,13 +12,13 @@ use crate::agent::pins::PinsError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    #[error("cannot load the kernel programs: {0}{hint}", hint = hint(.0))]
+    #[error("cannot load the eBPF programs: {0}{hint}", hint = hint(.0))]
     Load(#[source] Box<EbpfError>),
     #[error("cannot {doing} the program {name}: {source}{hint}", hint = hint(.source))]
     Program { name: &'static str, doing: &'static str, source: Box<ProgramError> },
     #[error("cannot {doing} the program {name}: {source}{hint}", hint = hint(.source))]
     Link { name: &'static str, doing: &'static str, source: io::Error },
-    #[error("the kernel programs have no {0}: they were built for another version of the agent")]
+    #[error("the eBPF programs have no {0}: they were built for another version of the agent")]
     Missing(&'static str),
     #[error("cannot use the map {name}: {source}{hint}", hint = hint(.source))]
     Map { name: &'static str, source: Box<MapError> },
@@ -26,7 +26,7 @@ pub enum KernelError {
     Full { name: &'static str, source: Box<MapError> },
     #[error("cannot use the cgroup {path}: {source}")]
     Cgroup { path: PathBuf, source: io::Error },
-    #[error("cannot read the log of the kernel programs: {0}")]
+    #[error("cannot read the log of the eBPF programs: {0}")]
     Log(String),
     #[error("cannot count the processors: {0}")]
     Processors(#[source] io::Error),

@@ -21,26 +21,26 @@ pub(super) struct CgroupLinks {
     /// `None`: links end with this process.
     pins: Option<Pins>,
     /// The pins of this start; created with the first link.
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// By name; open unless pinned.
     links: BTreeMap<String, Option<OwnedFd>>,
 }
 
 impl CgroupLinks {
     pub(super) const fn new(pins: Option<Pins>) -> Self {
-        Self { pins, folder: None, links: BTreeMap::new() }
+        Self { pins, dir: None, links: BTreeMap::new() }
     }
 
     pub(super) fn add(&mut self, link: String, what: Attachable<'_>, cgroup: &Path) -> Result<(), KernelError> {
         let fail = |doing| move |source| KernelError::Link { name: what.name, doing, source };
         let file = File::open(cgroup).map_err(|source| KernelError::Cgroup { path: cgroup.to_owned(), source })?;
         let open = attach::create_link(what.program, file.as_fd(), what.attach_type).map_err(fail("attach"))?;
-        if let (Some(pins), None) = (&self.pins, &self.folder) {
-            self.folder = Some(pins.new_links()?);
+        if let (Some(pins), None) = (&self.pins, &self.dir) {
+            self.dir = Some(pins.new_links()?);
         }
-        let kept = match &self.folder {
-            Some(folder) => {
-                attach::pin(&open, &folder.join(&link)).map_err(fail("pin"))?;
+        let kept = match &self.dir {
+            Some(dir) => {
+                attach::pin(&open, &dir.join(&link)).map_err(fail("pin"))?;
                 None
             }
             None => Some(open),
@@ -50,8 +50,8 @@ impl CgroupLinks {
     }
 
     pub(super) fn remove(&mut self, link: &str) -> io::Result<()> {
-        if let Some(folder) = &self.folder {
-            let file = folder.join(link);
+        if let Some(dir) = &self.dir {
+            let file = dir.join(link);
             attach::detach_pinned(&file)?;
             fs::remove_file(&file)?;
         }
@@ -69,8 +69,8 @@ impl CgroupLinks {
 
     /// Detaches the links of earlier starts.
     pub(super) fn remove_earlier(&self) -> Result<(), KernelError> {
-        if let (Some(pins), Some(folder)) = (&self.pins, &self.folder) {
-            pins.remove_all_but(folder)?;
+        if let (Some(pins), Some(dir)) = (&self.pins, &self.dir) {
+            pins.remove_all_but(dir)?;
         }
         Ok(())
     }
@@ -78,8 +78,8 @@ impl CgroupLinks {
     /// Detaches the links of this start.
     pub(super) fn abandon(&mut self) -> Result<(), KernelError> {
         self.links.clear();
-        if let Some(folder) = self.folder.take() {
-            remove_links(&folder)?;
+        if let Some(dir) = self.dir.take() {
+            remove_links(&dir)?;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::model::problem::Problem;
 use crate::proxy::rejection::Rejection;
 use crate::state::jobs::command::RunEnd;
 use crate::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -38,7 +38,7 @@ pub(super) struct RunRow {
 pub(super) fn runs(jobs: &Jobs, job: &FunctionId, is_defined: bool) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let of_job: Vec<(ElementId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
+    let of_job: Vec<(RequestId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
     if of_job.is_empty() && !is_defined {
         return Err(Rejection::NotFound);
     }
@@ -53,7 +53,7 @@ fn is_created(run: &JobRun) -> bool {
     !matches!(run.phase, RunPhase::Deleting { .. } | RunPhase::Queued)
 }
 
-fn run_row(id: ElementId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
+fn run_row(id: RequestId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
     let (status, reason) = state(id, run, seen);
     let name = match run.phase {
         RunPhase::Queued => run.job.name.to_string(),
@@ -70,7 +70,7 @@ fn run_row(id: ElementId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64)
     }
 }
 
-fn state(id: ElementId, run: &JobRun, seen: &SeenRuns) -> (&'static str, Option<String>) {
+fn state(id: RequestId, run: &JobRun, seen: &SeenRuns) -> (&'static str, Option<String>) {
     match &run.phase {
         RunPhase::Queued => ("Queued", None),
         RunPhase::Finished { end: RunEnd::Succeeded, .. } => (RunState::Succeeded.as_str(), None),
@@ -131,7 +131,7 @@ struct RunningJob {
 pub(in crate::api) fn status(jobs: &Jobs) -> Result<Vec<JobStatus>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let mut running: BTreeMap<&FunctionId, Vec<(ElementId, &JobRun)>> = BTreeMap::new();
+    let mut running: BTreeMap<&FunctionId, Vec<(RequestId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(&view).into_iter().filter(|(_, run)| is_created(run)) {
         running.entry(&run.job).or_default().push((id, run));
     }
@@ -147,11 +147,11 @@ fn job_status(
     id: &FunctionId,
     definition: &Definition,
     view: &JobsView,
-    running: &[(ElementId, &JobRun)],
+    running: &[(RequestId, &JobRun)],
     seen: &SeenRuns,
 ) -> JobStatus {
     let spec = &definition.spec;
-    let running_job = |(id, run): &(ElementId, &JobRun)| {
+    let running_job = |(id, run): &(RequestId, &JobRun)| {
         let row = run_row(*id, run, seen, 0);
         RunningJob {
             name: row.name,
@@ -161,7 +161,7 @@ fn job_status(
             start_timestamp: row.start_timestamp,
         }
     };
-    let own = spec.schedules.iter().map(|schedule| (ElementId(schedule.id), schedule.request.clone()));
+    let own = spec.schedules.iter().map(|schedule| (RequestId(schedule.id), schedule.request.clone()));
     let over_http = http_schedules(view, id).map(|(id, _, request)| (id, request));
     JobStatus {
         name: jobs.definitions.shown(id),
@@ -177,7 +177,7 @@ fn job_status(
     }
 }
 
-fn schedule_status(id: ElementId, request: ScheduleRequest, definition: &Definition) -> ScheduleStatus {
+fn schedule_status(id: RequestId, request: ScheduleRequest, definition: &Definition) -> ScheduleStatus {
     let (spec, run) = (&definition.spec, request.run);
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
     ScheduleStatus {
@@ -195,7 +195,7 @@ fn schedule_status(id: ElementId, request: ScheduleRequest, definition: &Definit
 fn http_schedules<'a>(
     view: &'a JobsView,
     job: &'a FunctionId,
-) -> impl Iterator<Item = (ElementId, &'a JobSchedule, ScheduleRequest)> {
+) -> impl Iterator<Item = (RequestId, &'a JobSchedule, ScheduleRequest)> {
     let of_job = view.schedules.iter().filter(move |(_, known)| known.job == *job && !known.spec.is_empty());
     of_job.map(|(id, known)| (*id, known, serde_json::from_slice(&known.spec).unwrap_or_default()))
 }
@@ -225,7 +225,7 @@ pub(super) struct ScheduleRow {
 pub(super) fn schedules(jobs: &Jobs, job: &FunctionId, definition: &Definition) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let spec = &definition.spec;
-    let row = |(id, _, request): (ElementId, &JobSchedule, ScheduleRequest)| ScheduleRow {
+    let row = |(id, _, request): (RequestId, &JobSchedule, ScheduleRequest)| ScheduleRow {
         id: id.to_string(),
         schedule: request.schedule,
         time_zone: request.time_zone,

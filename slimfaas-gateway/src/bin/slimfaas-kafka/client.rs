@@ -75,12 +75,12 @@ impl Settings {
     }
 
     /// A consumer that reports the partitions which it loses to `revoked`.
-    pub(super) fn connect<C: FromClientConfigAndContext<CompanionContext>>(
+    pub(super) fn connect<C: FromClientConfigAndContext<ConnectorContext>>(
         &self,
         revoked: Option<UnboundedSender<Vec<i32>>>,
     ) -> io::Result<C> {
         let config: ClientConfig = self.properties.clone().into_iter().collect();
-        let context = CompanionContext { reported: Arc::clone(&self.reported), revoked };
+        let context = ConnectorContext { reported: Arc::clone(&self.reported), revoked };
         config.create_with_context(context).map_err(io::Error::other)
     }
 
@@ -119,12 +119,12 @@ pub(super) fn check(options: &KafkaOptions) -> Vec<Problem> {
 }
 
 /// Receives what the client reports.
-pub(super) struct CompanionContext {
+pub(super) struct ConnectorContext {
     reported: Arc<Reported>,
     revoked: Option<UnboundedSender<Vec<i32>>>,
 }
 
-impl ClientContext for CompanionContext {
+impl ClientContext for ConnectorContext {
     fn log(&self, _level: RDKafkaLogLevel, facility: &str, message: &str) {
         // What matters comes as an error too.
         tracing::debug!(target: "librdkafka", facility, "{message}");
@@ -135,7 +135,7 @@ impl ClientContext for CompanionContext {
     }
 }
 
-impl ConsumerContext for CompanionContext {
+impl ConsumerContext for ConnectorContext {
     fn pre_rebalance(&self, _consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let (Rebalance::Revoke(partitions), Some(revoked)) = (rebalance, &self.revoked) {
             let partitions = partitions.elements().iter().map(|element| element.partition()).collect();

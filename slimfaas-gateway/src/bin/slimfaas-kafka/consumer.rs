@@ -16,11 +16,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-use crate::client::{CompanionContext, Settings};
+use crate::client::{ConnectorContext, Settings};
 use crate::gateway::Gateway;
 use crate::partition::{Outgoing, Partition, WINDOW};
 
-pub(super) type KafkaConsumer = StreamConsumer<CompanionContext>;
+pub(super) type KafkaConsumer = StreamConsumer<ConnectorContext>;
 
 /// Memory for the records of a binding that the gateway does not have yet.
 const BUDGET_KIB: u32 = 32 * 1024;

@@ -13,7 +13,7 @@ use slimfaas_gateway::kafka::report::{LAST_ACTIVITY, PENDING, WAKEUPS};
 use slimfaas_gateway::kafka::wake::Seen;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::client::{CompanionContext, Settings};
+use crate::client::{ConnectorContext, Settings};
 use crate::gateway::Gateway;
 
 /// Sums over all partitions.
@@ -23,7 +23,7 @@ struct Lag {
 }
 
 pub(super) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Watch) -> io::Result<()> {
-    let consumer: Arc<BaseConsumer<CompanionContext>> = Arc::new(settings.connect(None)?);
+    let consumer: Arc<BaseConsumer<ConnectorContext>> = Arc::new(settings.connect(None)?);
     let mut checks = interval(settings.check_interval);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen = Seen::default();
@@ -76,7 +76,7 @@ pub(super) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
 }
 
 /// Blocks for some round trips to the brokers.
-fn measure(consumer: &BaseConsumer<CompanionContext>, settings: &Settings) -> Result<Lag, KafkaError> {
+fn measure(consumer: &BaseConsumer<ConnectorContext>, settings: &Settings) -> Result<Lag, KafkaError> {
     let (topic, timeout) = (&*settings.binding.topic, settings.timeout);
     // Serves the client's reports, such as a failed authentication.
     let _nothing = consumer.poll(std::time::Duration::ZERO);

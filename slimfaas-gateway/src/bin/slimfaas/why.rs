@@ -36,7 +36,7 @@ pub(super) struct WhyArguments {
     /// The gateway, as http://host:port.
     #[arg(long, env = "SLIMFAAS_URL", default_value = "http://localhost:30021")]
     url: Uri,
-    /// A file with the administrators' token; by default that of `slimfaas local up` in this folder.
+    /// A file with the administrators' token; by default that of `slimfaas local up` in this directory.
     #[arg(long, env = "SLIMFAAS_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }

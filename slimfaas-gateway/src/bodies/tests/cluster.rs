@@ -17,11 +17,11 @@ use crate::model::peer::Peer;
 use crate::peer::key::{KeySource, Keys};
 use crate::peer::{CallKind, PeerNetwork, PeerNetworkOptions};
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, ElementId, Policy, RequestLocation};
-use crate::state::queue::request::{BodyFile, ElementBody, StoredHead};
+use crate::state::queue::element::{AttemptEnd, Policy, RequestId, RequestLocation};
+use crate::state::queue::request::{BodyFile, QueuedBody, StoredHead};
 use crate::store::{AssignedRequest, DiskWriter, Effect, LOG_BYTES, Store, StoreError, StoreOptions};
 
-/// Longer than the interval of the upkeep.
+/// Longer than the interval of the maintenance.
 pub(crate) const WAIT: Duration = Duration::from_secs(60);
 
 /// Not a multiple of a part, and more parts than a peer's queue has.
@@ -38,11 +38,11 @@ pub(crate) struct TestNode {
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<String, TestNode>,
     listed: watch::Sender<Arc<[Peer]>>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-pub(crate) fn id(number: u8) -> ElementId {
-    ElementId([number; 16])
+pub(crate) fn id(number: u8) -> RequestId {
+    RequestId([number; 16])
 }
 
 /// Bytes that differ everywhere.
@@ -55,7 +55,7 @@ impl Cluster {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             listed: watch::Sender::new(Arc::from([])),
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
         };
         for name in names {
             cluster.start(name).await;
@@ -73,8 +73,8 @@ impl Cluster {
         let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
         let listen = ([127, 0, 0, 1], 0).into();
         let node = PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).unwrap();
-        let folder = self.folder.path().join(name);
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
         let address = node.address();
         self.listed.send_modify(|listed| {
             let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
@@ -82,7 +82,7 @@ impl Cluster {
         });
         let options = || StoreOptions {
             name: name.into(),
-            folder: folder.clone(),
+            dir: dir.clone(),
             backend: None,
             writer: DiskWriter::Thread,
             transport: Arc::new(node.client()),
@@ -106,7 +106,7 @@ impl Cluster {
         let (store, running, mut effects) = opened;
         let (bodies, work) = Bodies::open(BodiesOptions {
             name: name.into(),
-            folder: folder.join("bodies"),
+            dir: dir.join("bodies"),
             reserve,
             store: store.clone(),
             client: Some(node.client()),
@@ -155,13 +155,13 @@ impl Cluster {
         &self.nodes[name].bodies
     }
 
-    pub(crate) fn path(&self, name: &str, id: ElementId) -> PathBuf {
-        self.folder.path().join(name).join("bodies").join(id.to_string())
+    pub(crate) fn path(&self, name: &str, id: RequestId) -> PathBuf {
+        self.dir.path().join(name).join("bodies").join(id.to_string())
     }
 
     /// Names of the files that a node has.
     pub(crate) fn files(&self, name: &str) -> Vec<String> {
-        let entries = std::fs::read_dir(self.folder.path().join(name).join("bodies")).unwrap();
+        let entries = std::fs::read_dir(self.dir.path().join(name).join("bodies")).unwrap();
         let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     /// Uploads through one node, and stores the element.
-    pub(crate) async fn enqueue(&self, name: &str, id: ElementId, bytes: &[u8]) -> BodyFile {
+    pub(crate) async fn enqueue(&self, name: &str, id: RequestId, bytes: &[u8]) -> BodyFile {
         let stored = upload(self.bodies(name), id, bytes).await.unwrap();
         let file = stored.file;
         assert_eq!(self.nodes[name].propose(enqueue(id, file)).await, Reply::Done);
@@ -181,7 +181,7 @@ impl Cluster {
     }
 
     /// Like the queue's worker.
-    pub(crate) async fn read(&self, name: &str, id: ElementId, file: BodyFile) -> Result<Vec<u8>, Missing> {
+    pub(crate) async fn read(&self, name: &str, id: RequestId, file: BodyFile) -> Result<Vec<u8>, Missing> {
         let opened = tokio::time::timeout(WAIT, self.bodies(name).open_file(id, file)).await.expect("it is opened");
         let mut bytes = Vec::new();
         opened?.read_to_end(&mut bytes).unwrap();
@@ -199,12 +199,12 @@ impl TestNode {
         self.store.propose(command, WAIT).await.unwrap()
     }
 
-    pub(crate) async fn complete(&self, element: ElementId, attempt: u32) {
+    pub(crate) async fn complete(&self, element: RequestId, attempt: u32) {
         self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(200) }).await;
     }
 }
 
-pub(crate) async fn upload(bodies: &Bodies, id: ElementId, bytes: &[u8]) -> Result<StoredBody, UploadError> {
+pub(crate) async fn upload(bodies: &Bodies, id: RequestId, bytes: &[u8]) -> Result<StoredBody, UploadError> {
     let mut upload = bodies.upload(id, Some(bytes.len() as u64)).await?;
     for piece in bytes.chunks(100_000) {
         upload.write(Bytes::copy_from_slice(piece)).await?;
@@ -212,12 +212,12 @@ pub(crate) async fn upload(bodies: &Bodies, id: ElementId, bytes: &[u8]) -> Resu
     tokio::time::timeout(2 * WAIT, upload.finish()).await.expect("an upload ends")
 }
 
-pub(crate) fn enqueue(id: ElementId, file: BodyFile) -> Command {
+pub(crate) fn enqueue(id: RequestId, file: BodyFile) -> Command {
     Command::Enqueue(Enqueue {
         id,
         function: FunctionId::new("demo", "f"),
         policy: Policy { timeout_ms: 5000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
-        request: StoredHead::new("POST", "/", &[]).with_body(&ElementBody::File(file)),
+        request: StoredHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
         place: RequestLocation::default(),
         body_file: Some(file),
     })

@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{BYTES, Cluster, WAIT, budget, content, enqueue, id, until, upload};
-use crate::bodies::upkeep;
+use crate::bodies::maintenance;
 use crate::clock;
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::request::{ElementBody, StoredRequest};
+use crate::state::queue::request::{QueuedBody, StoredRequest};
 
 #[tokio::test]
 async fn a_body_is_on_every_node_until_its_element_is_done() {
@@ -27,7 +27,7 @@ async fn a_body_is_on_every_node_until_its_element_is_done() {
     cluster.nodes["a"].propose(budget(1)).await;
     let (name, delivery) = next_delivery(&mut cluster).await;
     let request = StoredRequest::decode(delivery.request).unwrap();
-    assert_eq!(request.body, ElementBody::File(file));
+    assert_eq!(request.body, QueuedBody::File(file));
     assert!(cluster.read(&name, id(1), file).await.unwrap() == bytes);
     cluster.nodes[&name].complete(id(1), delivery.assignment.attempt).await;
     for name in names {
@@ -132,7 +132,7 @@ async fn sweeps_bodies_without_an_element() {
     let late = stored.file;
     drop(stored);
     assert_eq!(cluster.nodes["b"].propose(enqueue(id(3), late)).await, Reply::Done);
-    upkeep::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
+    maintenance::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
     assert_eq!(cluster.files("a"), [id(1).to_string(), id(3).to_string()]);
     assert_eq!(cluster.bodies("a").state().swept, 1);
     assert!(cluster.read("a", id(1), named).await.is_ok());

@@ -5,7 +5,7 @@ use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use tokio::sync::mpsc;
 
-use super::rights::MissingRights;
+use super::permissions::MissingPermissions;
 use crate::drain;
 use crate::model::problem::Problem;
 
@@ -72,7 +72,13 @@ impl Announcer {
 
 impl Announcements {
     /// `instance` is the name of this gateway's pod.
-    pub(super) async fn run(mut self, client: Client, instance: String, rights: MissingRights, mut end: drain::Watch) {
+    pub(super) async fn run(
+        mut self,
+        client: Client,
+        instance: String,
+        permissions: MissingPermissions,
+        mut end: drain::Watch,
+    ) {
         let reporter = Reporter { controller: "slimfaas".to_owned(), instance: Some(instance) };
         let recorder = Recorder::new(client, reporter);
         loop {
@@ -85,7 +91,7 @@ impl Announcements {
                 },
             };
             if let Err(error) = recorder.publish(&event, &about).await
-                && !rights.explain(&error)
+                && !permissions.explain(&error)
             {
                 tracing::warn!(%error, reason = event.reason, "failed to create a Kubernetes Event");
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::Uid;
 use super::autoscalers::{AutoscalerFacts, Autoscalers};
 use super::pod::{BARE_POD, PodFacts, PodOwner, Stage};
-use super::proof::PodProof;
+use super::proof::ReadinessProbe;
 use super::serving::{ReadinessCheck, Serving};
 use super::workload::Workload;
 use crate::config::annotations;
@@ -54,7 +54,7 @@ struct Parsed {
 
 struct TrackedPod {
     facts: PodFacts,
-    proof: Option<PodProof>,
+    proof: Option<ReadinessProbe>,
     /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
     /// counts.
     was_ready: Option<i32>,
@@ -76,7 +76,7 @@ impl Affected {
 
 /// What a probe needs to know of a pod, before requests are sent to it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct ToProve {
+pub(super) struct ProbeTarget {
     pub(super) uid: Uid,
     pub(super) instance: i32,
     pub(super) ip: IpAddr,
@@ -138,7 +138,7 @@ impl Index {
         let former = self.take_pod(&uid);
         let unchanged = former.as_ref().is_some_and(|former| former.facts == facts);
         let proof = former.as_ref().and_then(|former| former.proof).filter(|proof| proof.instance == facts.instance);
-        let proof = proof.or_else(|| PodProof::of_kubelet(&facts));
+        let proof = proof.or_else(|| ReadinessProbe::of_kubelet(&facts));
         let same_owner = former.as_ref().is_some_and(|former| former.facts.owner == facts.owner);
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
@@ -183,7 +183,7 @@ impl Index {
     }
 
     /// Records the result of a probe, unless the pod's container was restarted meanwhile.
-    pub(super) fn put_proof(&mut self, uid: &Uid, proof: PodProof) -> Affected {
+    pub(super) fn put_proof(&mut self, uid: &Uid, proof: ReadinessProbe) -> Affected {
         let Some(pod) = self.pods.get_mut(uid).filter(|pod| pod.facts.instance == proof.instance) else {
             return Affected::default();
         };
@@ -277,12 +277,12 @@ impl Index {
     }
 
     /// The pods of functions that requests cannot be sent to yet, and about which a probe can find out more.
-    pub(super) fn to_prove(&self, id: &FunctionId) -> Vec<ToProve> {
+    pub(super) fn to_prove(&self, id: &FunctionId) -> Vec<ProbeTarget> {
         let Some(Tracked { workload, .. }) = self.chosen(id) else { return Vec::new() };
         let wanted = |pod: &TrackedPod| {
             let is_settled = pod.proof.is_some_and(|proof| proof.answers || pod.facts.ready);
             let ip = pod.facts.ip.filter(|_| pod.facts.can_serve() && !is_settled)?;
-            Some(ToProve {
+            Some(ProbeTarget {
                 uid: Uid::clone(&pod.facts.uid),
                 instance: pod.facts.instance,
                 ip,

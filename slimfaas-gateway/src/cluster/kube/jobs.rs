@@ -1,5 +1,5 @@
 //! Jobs as suspended CronJobs, and their runs as Jobs of `batch/v1`. They have watches of their own, so that functions
-//! work even if the gateway lacks the rights for jobs.
+//! work even if the gateway lacks the permissions for jobs.
 
 mod object;
 mod seen;
@@ -158,7 +158,7 @@ impl KubeCluster {
                         definitions_changed |= state.unlisted.remove(&(number, runs));
                     }
                     JobEvent::Failed(kind, error) => {
-                        if !self.rights.explain_watch(&error) {
+                        if !self.permissions.explain_watch(&error) {
                             let error = format_args!("{error:#}");
                             tracing::warn!(kind, %error, "watch failed; will retry, and start no jobs meanwhile");
                         }
@@ -205,12 +205,12 @@ impl KubeCluster {
         state.definitions.values().find(|known| known.id == *job).map(|known| known.template.clone())
     }
 
-    /// Sends a request with a timeout, and logs missing rights.
+    /// Sends a request with a timeout, and logs missing permissions.
     async fn request<T>(&self, request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
         let (code, reason, message) = match timeout(ANSWER_TIMEOUT, request).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(kube::Error::Api(status))) => {
-                self.rights.explain_status(&status);
+                self.permissions.explain_status(&status);
                 (status.code, status.reason, status.message)
             }
             Ok(Err(error)) => (0, String::new(), error.to_string()),

@@ -13,7 +13,7 @@ use kube::{Client, Error};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
-use super::rights::MissingRights;
+use super::permissions::MissingPermissions;
 use crate::clock::{self, Instant};
 use crate::drain;
 
@@ -80,7 +80,7 @@ fn next_check(seen: Option<&ObservedLease>, me: &Candidate, now: Instant) -> Ins
 pub(super) async fn run(
     client: Client,
     me: Candidate,
-    rights: MissingRights,
+    permissions: MissingPermissions,
     leads: watch::Sender<bool>,
     mut end: drain::Watch,
 ) {
@@ -93,7 +93,7 @@ pub(super) async fn run(
             // Counted from before the write, while others count from after it.
             Ok(true) => held_until = Some(began + DURATION),
             Ok(false) => held_until = None,
-            Err(LeaseError::Api(error)) if rights.explain(&error) => {}
+            Err(LeaseError::Api(error)) if permissions.explain(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, lease = me.lease, "failed to check or renew the leader's lease; will retry")
             }

@@ -15,7 +15,7 @@ use kube::{Client, Error};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::rights::MissingRights;
+use super::permissions::MissingPermissions;
 use crate::drain;
 use crate::peer::key::{self, KeyError, Keys};
 
@@ -47,7 +47,7 @@ enum PeerSecretError {
 pub(super) async fn share(
     client: Client,
     namespace: String,
-    rights: MissingRights,
+    permissions: MissingPermissions,
     keys: watch::Sender<Arc<Keys>>,
     mut end: drain::Watch,
 ) {
@@ -64,7 +64,7 @@ pub(super) async fn share(
                 keys.send_if_modified(|known| std::mem::replace(known, Arc::clone(&found)) != found);
                 LOOK_EVERY
             }
-            Err(PeerSecretError::Api(error)) if rights.explain(&error) => RETRY_AFTER,
+            Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
             Err(error) => {
                 let error = error.to_string();
                 if error != reported {

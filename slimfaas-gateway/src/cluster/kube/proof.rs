@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::index::ToProve;
+use super::index::ProbeTarget;
 use super::pod::PodFacts;
 use super::serving::ReadinessCheck;
 use crate::model::spec::UpstreamProtocol;
@@ -12,14 +12,14 @@ use crate::table::view::Address;
 
 /// The probe result for one instance of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PodProof {
+pub(super) struct ReadinessProbe {
     pub(super) instance: i32,
     pub(super) port: u16,
     /// The readiness probe succeeds, as far as the gateway can run it.
     pub(super) answers: bool,
 }
 
-impl PodProof {
+impl ReadinessProbe {
     /// The kubelet has got a response from the port that requests go to. Another probe would thaw the pod if it is frozen.
     pub(super) fn of_kubelet(pod: &PodFacts) -> Option<Self> {
         let port = pod.serving.ports[0];
@@ -39,9 +39,9 @@ const DECLARED_PORT_GRACE: Duration = Duration::from_secs(2);
 const ROUND: Duration = Duration::from_secs(3600);
 
 /// Reports each step to `found`, and returns after the last one. Drop the future when the pod ends.
-pub(super) async fn prove(pod: ToProve, mut found: impl FnMut(PodProof)) {
+pub(super) async fn prove(pod: ProbeTarget, mut found: impl FnMut(ReadinessProbe)) {
     let port = serving_port(&pod).await;
-    let mut proof = PodProof { instance: pod.instance, port, answers: false };
+    let mut proof = ReadinessProbe { instance: pod.instance, port, answers: false };
     until_ready(pod.ip, port, &Probe::Tcp).await;
     match &pod.serving.readiness {
         ReadinessCheck::Opaque => found(proof),
@@ -60,7 +60,7 @@ pub(super) async fn prove(pod: ToProve, mut found: impl FnMut(PodProof)) {
 }
 
 /// The declared port, or the port of the probe if only that one is open.
-async fn serving_port(pod: &ToProve) -> u16 {
+async fn serving_port(pod: &ProbeTarget) -> u16 {
     let declared = pod.serving.ports[0];
     let Some(undeclared) = pod.serving.undeclared else { return declared };
     // The first open port wins; the declared one is checked first.
@@ -75,7 +75,7 @@ async fn serving_port(pod: &ToProve) -> u16 {
     }
 }
 
-fn probe(readiness: &ReadinessCheck, pod: &ToProve) -> (Probe, u16) {
+fn probe(readiness: &ReadinessCheck, pod: &ProbeTarget) -> (Probe, u16) {
     match readiness {
         // Over HTTP/1.1 whatever the function speaks, like the kubelet.
         ReadinessCheck::Http { path, port } => {

@@ -46,7 +46,7 @@ impl KubeCluster {
             failed => {
                 let error = match failed {
                     Ok(Err(error)) => {
-                        self.rights.explain(&error);
+                        self.permissions.explain(&error);
                         error.to_string()
                     }
                     _ => format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()),

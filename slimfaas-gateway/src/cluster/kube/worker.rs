@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::index::identities::Own;
-use super::index::{Affected, ToProve};
+use super::index::{Affected, ProbeTarget};
 use super::lease::{self, Candidate};
 use super::peer_key;
 use super::pod::{PodOwner, Stage};
-use super::proof::{self, PodProof};
+use super::proof::{self, ReadinessProbe};
 use super::watches::{self, Change, Kind};
 use super::{KubeCluster, Uid};
 use crate::clock;
@@ -47,7 +47,7 @@ struct Worker {
     /// Follow the cluster for as long as the worker does.
     followers: JoinSet<()>,
     probes: JoinSet<()>,
-    proofs: mpsc::UnboundedSender<(Uid, PodProof)>,
+    proofs: mpsc::UnboundedSender<(Uid, ReadinessProbe)>,
     proving: BTreeMap<FunctionId, BTreeMap<Uid, Proving>>,
     /// Problems that have had their Event.
     announced: BTreeMap<Uid, Vec<Problem>>,
@@ -90,7 +90,7 @@ impl KubeCluster {
         if self.options.shares_key {
             let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
             let keys = self.peer_keys.clone();
-            worker.followers.spawn(peer_key::share(client, namespace, self.rights.clone(), keys, end.clone()));
+            worker.followers.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
         }
         let (mut end, mut leads) = (end, self.leads());
         loop {
@@ -127,7 +127,7 @@ impl Worker {
                     Affected::default()
                 }
                 Change::Failed(kind, error) => {
-                    if !self.cluster.rights.explain_watch(&error) {
+                    if !self.cluster.permissions.explain_watch(&error) {
                         tracing::warn!(
                             kind = kind.as_str(), error = %format_args!("{error:#}"), "a watch failed; will retry"
                         );
@@ -188,7 +188,7 @@ impl Worker {
         }
     }
 
-    fn proved(&mut self, uid: &Uid, proof: PodProof) {
+    fn proved(&mut self, uid: &Uid, proof: ReadinessProbe) {
         let affected = self.cluster.index().put_proof(uid, proof);
         if self.awaited.is_empty() {
             self.publish(&affected.function.into_iter().collect());
@@ -227,7 +227,7 @@ impl Worker {
     }
 
     /// Starts the probes that are wanted, ends those that are not.
-    fn prove(&mut self, function: &FunctionId, wanted: Vec<ToProve>) {
+    fn prove(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
         let mut former = self.proving.remove(function).unwrap_or_default();
         let mut proving = BTreeMap::new();
         for pod in wanted {
@@ -358,13 +358,13 @@ impl Worker {
             ordinal: ordinal(&options.pod_name),
         };
         let leads = cluster.leads.clone();
-        let rights = cluster.rights.clone();
-        self.followers.spawn(lease::run(cluster.client.clone(), candidate, rights, leads, self.end.clone()));
+        let permissions = cluster.permissions.clone();
+        self.followers.spawn(lease::run(cluster.client.clone(), candidate, permissions, leads, self.end.clone()));
         let announcements = cluster.announcements.lock().take();
         if let Some(announcements) = announcements {
             let instance = options.pod_name.clone();
-            let rights = cluster.rights.clone();
-            self.followers.spawn(announcements.run(cluster.client.clone(), instance, rights, self.end.clone()));
+            let permissions = cluster.permissions.clone();
+            self.followers.spawn(announcements.run(cluster.client.clone(), instance, permissions, self.end.clone()));
         }
     }
 }

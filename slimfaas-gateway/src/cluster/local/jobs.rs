@@ -22,7 +22,7 @@ use crate::model::backoff::Backoff;
 use crate::model::caller::Caller;
 use crate::model::function::FunctionId;
 use crate::model::job::{RunSpec, RunState};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 const LOG_BYTES: usize = 256 * 1024;
 
@@ -38,8 +38,8 @@ pub(super) struct LocalJobs {
     jobs: BTreeMap<FunctionId, JobEntry>,
     definitions: watch::Sender<Arc<ClusterJobs>>,
     runs: watch::Sender<Option<Arc<SeenRuns>>>,
-    details: Mutex<BTreeMap<ElementId, Details>>,
-    ended: Mutex<VecDeque<ElementId>>,
+    details: Mutex<BTreeMap<RequestId, Details>>,
+    ended: Mutex<VecDeque<RequestId>>,
     /// To the supervisor. Bounded by the slots of jobs.
     starts: mpsc::UnboundedSender<LocalRun>,
     pub(super) starting: Mutex<Option<mpsc::UnboundedReceiver<LocalRun>>>,
@@ -86,7 +86,7 @@ impl LocalJobs {
         self.runs.send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
     }
 
-    fn set_state(&self, id: ElementId, state: RunState) {
+    fn set_state(&self, id: RequestId, state: RunState) {
         self.change(|runs| {
             if let Some(run) = runs.get_mut(&id) {
                 run.state = state;
@@ -94,7 +94,7 @@ impl LocalJobs {
         });
     }
 
-    fn forget(&self, id: ElementId) {
+    fn forget(&self, id: RequestId) {
         self.details.lock().remove(&id);
         self.change(|runs| {
             runs.remove(&id);
@@ -102,7 +102,7 @@ impl LocalJobs {
     }
 
     /// Drops the output of the oldest ended run if there are too many.
-    fn note_end(&self, id: ElementId) {
+    fn note_end(&self, id: RequestId) {
         let mut ended = self.ended.lock();
         ended.push_back(id);
         if ended.len() > ENDED_MAX

@@ -252,7 +252,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__DirectCalls"],
         default: "true",
         doc: "Whether plain calls of functions are passed on without the general HTTP server, which takes more than \
-              twice the processor time. `false` helps to find out whether a problem comes from that.",
+              twice the CPU time. `false` helps to find out whether a problem comes from that.",
         value: Text("`true`, `false`", |draft, text| set(&mut draft.config.direct_calls, values::boolean(text))),
     },
     EnvOption {
@@ -271,7 +271,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Origins whose pages may call functions and read the responses, as browsers send them, separated by \
               commas; `*` is any. When not set: `*`, and in the local mode none, so that web pages cannot reach the \
-              programs of a laptop. A page of another origin never has the rights of the pod whose browser shows it, \
+              programs of a laptop. A page of another origin never has the permissions of the pod whose browser shows it, \
               unless its origin is listed here (`*` is not enough).",
         value: Text("`*`, or origins", |draft, text| set(&mut draft.cors, values::origins(text).map(Some))),
     },
@@ -323,7 +323,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "30",
         doc: "How long running requests may take after that before they are aborted. Kubernetes kills a pod 30 seconds \
               after SIGTERM unless its `terminationGracePeriodSeconds` is longer: it must cover both, and 30 seconds \
-              more for stored requests.",
+              more for queued requests.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
     },
     EnvOption {
@@ -448,7 +448,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Store__Directory", "SlimData__Directory", "SLIMDATA_DIRECTORY"],
         default: "",
-        doc: "A directory for stored requests, used by this process only. When not set: `/var/lib/slimfaas` on \
+        doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
               Kubernetes, a part of the state directory in the local mode, else none, and then asynchronous calls get \
               503.",
         value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
@@ -456,7 +456,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__ElementsPerFunction"],
         default: "1000000",
-        doc: "Unfinished stored requests of one function; beyond it callers get 429. They need disk space, not memory.",
+        doc: "Unfinished queued requests of one function; beyond it callers get 429. They need disk space, not memory.",
         value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.function_elements = n),
     },
     EnvOption {
@@ -472,7 +472,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
         default: "4000000",
-        doc: "Stored requests of all functions, including dead letters.",
+        doc: "Queued requests of all functions, including dead letters.",
         value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.total_elements = n),
     },
     EnvOption {
@@ -524,7 +524,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__ViewerTokenFile"],
         default: "",
         doc: "The same for a token with which people see everything on the dashboard except for logs and the content of \
-              stored requests, and change nothing.",
+              queued requests, and change nothing.",
         value: Text("a file's path", |draft, text| set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))),
     },
     EnvOption {

@@ -1,4 +1,4 @@
-//! The dashboard's files. They are part of the program; debug builds read them from the source folder at each request.
+//! The dashboard's files. They are part of the program; debug builds read them from the source directory at each request.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -13,7 +13,7 @@ macro_rules! embedded {
     };
 }
 
-/// Each file of the folder `slimfaas-gateway/dashboard`.
+/// Each file of the directory `slimfaas-gateway/dashboard`.
 const EMBEDDED: &[(&str, &str)] = embedded![
     "actions.js",
     "api.js",
@@ -95,8 +95,8 @@ fn read_source(name: &str) -> Option<Bytes> {
     if name.contains('/') {
         return None;
     }
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
-    std::fs::read(folder.join(name)).ok().map(Bytes::from)
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
+    std::fs::read(dir.join(name)).ok().map(Bytes::from)
 }
 
 #[cfg(test)]
@@ -109,9 +109,9 @@ mod tests {
     const BYTES_MAX: usize = 120 << 10;
 
     #[test]
-    fn every_file_of_the_folder_is_embedded() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
-        let names = std::fs::read_dir(folder).expect("it is there").map(|entry| entry.expect("readable").file_name());
+    fn every_file_of_the_dir_is_embedded() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
+        let names = std::fs::read_dir(dir).expect("it is there").map(|entry| entry.expect("readable").file_name());
         let names: BTreeSet<String> = names.map(|name| name.into_string().expect("UTF-8")).collect();
         let embedded: BTreeSet<String> = EMBEDDED.iter().map(|(name, _)| (*name).to_owned()).collect();
         assert_eq!(names, embedded, "list all files in {}", file!());
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_of_the_folder_are_found() {
+    fn only_files_of_the_dir_are_found() {
         let find = |method, path| DashboardFile::find(&method, path).map(|file| file.media_type);
         assert_eq!(find(Method::GET, "/"), Some("text/html; charset=utf-8"));
         assert_eq!(find(Method::HEAD, "/index.html"), Some("text/html; charset=utf-8"));

@@ -91,7 +91,7 @@ impl Tunnel {
         head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         head.headers.insert(header::UPGRADE, self.protocol);
         let (client, function, ahead) = (self.client, self.function, self.ahead);
-        let occupant = outcome.occupant();
+        let holder = outcome.holder();
         let relaying = tokio::task::spawn_local(async move {
             let _slot = slot;
             let Ok(client) = client.await else { return };
@@ -103,7 +103,7 @@ impl Tunnel {
             };
             outcome.tunnel_ended(ended);
         });
-        occupant.served_by(relaying.abort_handle());
+        holder.served_by(relaying.abort_handle());
         Response::from_parts(head, Body::empty())
     }
 }

@@ -70,7 +70,7 @@ fn says_why_it_sleeps() {
         (0, 0),
         &idle,
         |f| f.queue = QueueSummary { pending: 12, dead: 0, paused: true },
-        (Asleep, "Asleep for 14 min. 12 stored requests wait: the queue is paused."),
+        (Asleep, "Asleep for 14 min. 12 queued requests wait: the queue is paused."),
     );
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::model::function::FunctionId;
 use crate::state::codec::{record, tagged};
-use crate::state::queue::element::{ERROR_BYTES_MAX, ElementId, shortened};
+use crate::state::queue::element::{ERROR_BYTES_MAX, RequestId, shortened};
 
 tagged! {
     /// One change of runs or schedules. Both have ids like elements.
@@ -13,32 +13,32 @@ tagged! {
         /// Queues a run. A run with the same id is not stored twice.
         Run(NewRun) = 1,
         /// Starts the run, if fewer than `parallel` runs of its job hold a slot.
-        Start { id: ElementId, parallel: u32 } = 2,
+        Start { id: RequestId, parallel: u32 } = 2,
         /// The run exists in the cluster.
-        Created { id: ElementId } = 3,
+        Created { id: RequestId } = 3,
         /// The run has ended in the cluster.
-        Finish { id: ElementId, end: RunEnd } = 4,
+        Finish { id: RequestId, end: RunEnd } = 4,
         /// Deletes the run: at once if it is queued, else after the cluster has removed it.
-        Delete { id: ElementId } = 5,
+        Delete { id: RequestId } = 5,
         /// The run no longer exists in the cluster. Removes one that has ended or is being deleted.
-        Forget { id: ElementId } = 6,
+        Forget { id: RequestId } = 6,
         /// Adds a run that exists in the cluster but not in the store.
-        Adopt { id: ElementId, job: FunctionId, queued_ms: u64, started_ms: u64, ttl_ms: u64 } = 7,
+        Adopt { id: RequestId, job: FunctionId, queued_ms: u64, started_ms: u64, ttl_ms: u64 } = 7,
         /// Stores a schedule that a caller asked for.
-        Schedule { id: ElementId, job: FunctionId, spec: Bytes, job_max: u32, total_max: u32 } = 8,
+        Schedule { id: RequestId, job: FunctionId, spec: Bytes, job_max: u32, total_max: u32 } = 8,
         /// Adds a schedule of a definition. It does not fire for instants before this.
-        See { id: ElementId, job: FunctionId } = 9,
+        See { id: RequestId, job: FunctionId } = 9,
         /// Removes a schedule of either kind.
-        Unschedule { id: ElementId } = 10,
+        Unschedule { id: RequestId } = 10,
         /// Queues the run of a schedule, unless the schedule has fired for this instant or a later one.
-        Fire { schedule: ElementId, planned_ms: u64, run: Option<NewRun> } = 11,
+        Fire { schedule: RequestId, planned_ms: u64, run: Option<NewRun> } = 11,
     }
 }
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct NewRun {
-        pub id: ElementId,
+        pub id: RequestId,
         pub job: FunctionId,
         /// A `model::job::RunSpec` as JSON, opaque to the state machine.
         pub spec: Bytes,

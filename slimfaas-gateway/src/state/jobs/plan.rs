@@ -11,7 +11,7 @@ use crate::model::function::FunctionId;
 use crate::state::codec::{Codec, record, tagged};
 use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use crate::state::queue::command::{Limit, Reply};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
 
 const META_KEY: &[u8] = b"jobs";
@@ -77,8 +77,8 @@ pub struct JobRegistry {
     /// Incremented by each change, so that readers can detect changes cheaply.
     generation: u64,
     next_order: u64,
-    runs: BTreeMap<ElementId, JobRun>,
-    schedules: BTreeMap<ElementId, JobSchedule>,
+    runs: BTreeMap<RequestId, JobRun>,
+    schedules: BTreeMap<RequestId, JobSchedule>,
     /// Runs by job.
     counts: BTreeMap<FunctionId, RunCounts>,
     queued: u32,
@@ -93,8 +93,8 @@ struct RunCounts {
 /// All runs and schedules at one moment, without the specs of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobsView {
-    pub runs: BTreeMap<ElementId, JobRun>,
-    pub schedules: BTreeMap<ElementId, JobSchedule>,
+    pub runs: BTreeMap<RequestId, JobRun>,
+    pub schedules: BTreeMap<RequestId, JobSchedule>,
 }
 
 impl JobRegistry {
@@ -177,7 +177,7 @@ impl JobRegistry {
         self.put(id, JobRun { job, order: self.next_order, queued_ms: now_ms, ttl_ms, phase: RunPhase::Queued }, tables)
     }
 
-    fn start(&mut self, id: ElementId, parallel: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn start(&mut self, id: RequestId, parallel: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.get(&id).filter(|run| run.phase == RunPhase::Queued) else { return Ok(Reply::Stale) };
         if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= parallel {
             return Ok(Reply::Stale);
@@ -186,7 +186,7 @@ impl JobRegistry {
         self.put(id, JobRun { phase, ..run.clone() }, tables)
     }
 
-    fn created(&mut self, id: ElementId, tables: &mut impl Tables) -> Result<Reply> {
+    fn created(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
         match self.runs.get(&id) {
             Some(run @ JobRun { phase: RunPhase::Started { at_ms, is_created: false }, .. }) => {
                 let phase = RunPhase::Started { at_ms: *at_ms, is_created: true };
@@ -196,7 +196,7 @@ impl JobRegistry {
         }
     }
 
-    fn finish(&mut self, id: ElementId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn finish(&mut self, id: RequestId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         match self.runs.get(&id) {
             Some(run @ JobRun { phase: RunPhase::Started { at_ms, .. }, .. }) => {
                 let phase = RunPhase::Finished { started_ms: *at_ms, at_ms: now_ms, end };
@@ -208,7 +208,7 @@ impl JobRegistry {
         }
     }
 
-    fn delete(&mut self, id: ElementId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn delete(&mut self, id: RequestId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.get(&id) else { return Ok(Reply::Stale) };
         match run.phase {
             RunPhase::Queued => self.forget(id, tables),
@@ -223,7 +223,7 @@ impl JobRegistry {
 
     fn schedule(
         &mut self,
-        id: ElementId,
+        id: RequestId,
         schedule: JobSchedule,
         (job_max, total_max): (u32, u32),
         tables: &mut impl Tables,
@@ -240,7 +240,7 @@ impl JobRegistry {
         self.put_schedule(id, schedule, tables)
     }
 
-    fn unschedule(&mut self, id: ElementId, tables: &mut impl Tables) -> Result<Reply> {
+    fn unschedule(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
         if self.schedules.remove(&id).is_none() {
             return Ok(Reply::Stale);
         }
@@ -251,7 +251,7 @@ impl JobRegistry {
 
     fn fire(
         &mut self,
-        id: ElementId,
+        id: RequestId,
         planned_ms: u64,
         run: Option<NewRun>,
         now_ms: u64,
@@ -272,7 +272,7 @@ impl JobRegistry {
         self.put_schedule(id, JobSchedule { last_ms: planned_ms, ..schedule }, tables)
     }
 
-    fn put(&mut self, id: ElementId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
+    fn put(&mut self, id: RequestId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
         tables.put(StateTable::JobRuns, &id.0, &run.to_row())?;
         self.generation += 1;
         self.next_order = self.next_order.max(run.order + 1);
@@ -283,7 +283,7 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn forget(&mut self, id: ElementId, tables: &mut impl Tables) -> Result<Reply> {
+    fn forget(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.remove(&id) else { return Ok(Reply::Stale) };
         self.count(&run, false);
         self.generation += 1;
@@ -292,7 +292,7 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn put_schedule(&mut self, id: ElementId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
+    fn put_schedule(&mut self, id: RequestId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
         tables.put(StateTable::JobSchedules, &id.0, &schedule.to_row())?;
         self.generation += 1;
         self.schedules.insert(id, schedule);
@@ -330,15 +330,15 @@ pub fn view(tables: &impl TableReader) -> Result<JobsView> {
 }
 
 /// The spec of a run that has not ended.
-pub fn spec(tables: &impl TableReader, id: ElementId) -> Result<Option<Bytes>> {
+pub fn spec(tables: &impl TableReader, id: RequestId) -> Result<Option<Bytes>> {
     tables.value(StateTable::JobSpecs, &id.0)
 }
 
-fn rows<T: Codec>(tables: &impl TableReader, table: StateTable) -> Result<BTreeMap<ElementId, T>> {
+fn rows<T: Codec>(tables: &impl TableReader, table: StateTable) -> Result<BTreeMap<RequestId, T>> {
     let rows = tables.scan(table, &[]).map(|row| {
         let (key, value) = row?;
-        let id = <[u8; 16]>::try_from(&*key).map_err(|_length| TableError::damaged(table, &key, "is not an id"))?;
-        Ok((ElementId(id), decode(table, &key, value)?))
+        let id = <[u8; 16]>::try_from(&*key).map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
+        Ok((RequestId(id), decode(table, &key, value)?))
     });
     rows.collect()
 }

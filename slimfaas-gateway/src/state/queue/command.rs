@@ -6,7 +6,7 @@ use crate::model::function::FunctionId;
 use crate::state::codec::{Codec, Reader, Result, Writer, record, tagged};
 use crate::state::documents::{DocumentCommand, PART_BYTES};
 use crate::state::jobs::command::JobCommand;
-use crate::state::queue::element::{AttemptEnd, ElementId, PeerRun, Policy, RequestLocation};
+use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestId, RequestLocation};
 use crate::state::queue::request::BodyFile;
 
 tagged! {
@@ -16,9 +16,9 @@ tagged! {
         /// Stores a request. An element with the same id is not stored twice.
         Enqueue(Enqueue) = 1,
         /// The peer that delivers the element reports how the attempt ended.
-        Complete { element: ElementId, attempt: u32, end: AttemptEnd } = 2,
+        Complete { element: RequestId, attempt: u32, end: AttemptEnd } = 2,
         /// The function reports how an element ended that it had accepted with 202.
-        Callback { element: ElementId, succeeded: bool } = 3,
+        Callback { element: RequestId, succeeded: bool } = 3,
         /// Runs the timers that are due at the time of the log entry.
         Due = 4,
         /// Registers a gateway process for deliveries, and releases what earlier processes of its node held.
@@ -32,17 +32,17 @@ tagged! {
         /// Pauses or resumes the deliveries of a function.
         Pause { function: FunctionId, paused: bool } = 9,
         /// Requeues a dead letter, with all its tries.
-        Replay(ElementId) = 10,
+        Replay(RequestId) = 10,
         /// Requeues up to `max` dead letters of a function, the oldest first.
         ReplayAll { function: FunctionId, max: u32 } = 11,
         /// Deletes an element in any phase.
-        Delete(ElementId) = 12,
+        Delete(RequestId) = 12,
         /// Deletes up to `max` dead letters of a function, the oldest first.
         DeleteDead { function: FunctionId, max: u32 } = 13,
         /// Deletes up to `max` elements of a function that wait for a slot, the oldest first.
         Purge { function: FunctionId, max: u32 } = 14,
         /// Replaces the limits.
-        Limits(ElementLimits) = 15,
+        Limits(QueueQuota) = 15,
         /// Changes jobs, which have a state machine of their own.
         Job(JobCommand) = 16,
         /// Sets the log's time to the one on which the gateways' clocks agree. No other command makes it jump.
@@ -58,7 +58,7 @@ tagged! {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Enqueue {
     /// Chosen by the proposer, so that a repeated proposal stores nothing twice.
-    pub id: ElementId,
+    pub id: RequestId,
     pub function: FunctionId,
     pub policy: Policy,
     /// An encoded [`crate::state::queue::request::StoredRequest`].
@@ -91,7 +91,7 @@ impl Codec for Enqueue {
 record! {
     /// Limits of the queue. They are part of the state, so that all peers decide alike whatever their options are.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct ElementLimits {
+    pub struct QueueQuota {
         /// Elements of one function that are not dead.
         pub function_elements: u64,
         pub function_bytes: u64,
@@ -106,7 +106,7 @@ record! {
     }
 }
 
-impl Default for ElementLimits {
+impl Default for QueueQuota {
     /// The bytes are well below the usual default size of a pod's volume.
     fn default() -> Self {
         Self {
@@ -181,9 +181,9 @@ pub enum StateEffect {
     /// The process `to` delivers the element, and completes the attempt.
     Assigned(Assignment),
     /// The process `from` may abort the attempt: its end no longer counts.
-    Revoked { element: ElementId, attempt: u32, from: PeerRun },
+    Revoked { element: RequestId, attempt: u32, from: PeerRun },
     /// The element that had this file as its body is gone; every node may delete its copy.
-    BodyReleased { element: ElementId, file: BodyFile },
+    BodyReleased { element: RequestId, file: BodyFile },
     /// A process was removed, and may not have noticed.
     PeerGone(PeerRun),
 }
@@ -191,7 +191,7 @@ pub enum StateEffect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     pub to: PeerRun,
-    pub element: ElementId,
+    pub element: RequestId,
     pub attempt: u32,
     /// Counted from 1.
     pub try_number: u32,

@@ -20,9 +20,9 @@ const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
 /// A UUID of version 7. Ids of one gateway node rise with time, so that new elements are adjacent in the database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ElementId(pub [u8; 16]);
+pub struct RequestId(pub [u8; 16]);
 
-impl ElementId {
+impl RequestId {
     /// 48 bits of time, then `entropy` except for the six bits of version and variant.
     pub fn new(unix_millis: u64, entropy: [u8; 10]) -> Self {
         let mut bytes = [0; 16];
@@ -51,7 +51,7 @@ impl ElementId {
     }
 }
 
-impl Codec for ElementId {
+impl Codec for RequestId {
     fn write(&self, writer: &mut Writer) {
         self.0.write(writer);
     }
@@ -61,9 +61,9 @@ impl Codec for ElementId {
     }
 }
 
-impl fmt::Display for ElementId {
+impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Every stored request formats its id; a formatter for each byte would take a microsecond.
+        // Every queued request formats its id; a formatter for each byte would take a microsecond.
         let mut text = [b'-'; 36];
         let mut at = 0;
         for (index, byte) in self.0.iter().enumerate() {
@@ -76,7 +76,7 @@ impl fmt::Display for ElementId {
     }
 }
 
-impl fmt::Debug for ElementId {
+impl fmt::Debug for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -160,7 +160,7 @@ record! {
 
 tagged! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub enum ElementPhase {
+    pub enum RequestPhase {
         /// Waits for a slot of its function.
         #[default]
         Ready = 0,
@@ -199,8 +199,8 @@ impl RequestLocation {
 record! {
     /// The stored state of an element, without the request.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Element {
-        pub phase: ElementPhase,
+    pub struct QueuedRequest {
+        pub phase: RequestPhase,
         pub request: RequestLocation,
         /// Position among the elements of all functions, by arrival.
         pub order: u64,
@@ -224,7 +224,7 @@ record! {
     }
 }
 
-impl Element {
+impl QueuedRequest {
     pub fn remember(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
@@ -239,19 +239,19 @@ mod tests {
 
     #[test]
     fn ids_are_guids_in_order_of_time() {
-        let id = ElementId::new(0x0123_4567_89ab, [0xff; 10]);
+        let id = RequestId::new(0x0123_4567_89ab, [0xff; 10]);
         assert_eq!(id.to_string(), "01234567-89ab-7fff-bfff-ffffffffffff");
-        assert_eq!(ElementId::parse(&id.to_string().to_uppercase()), Some(id));
-        assert!(ElementId::new(0x0123_4567_89ac, [0; 10]) > id);
+        assert_eq!(RequestId::parse(&id.to_string().to_uppercase()), Some(id));
+        assert!(RequestId::new(0x0123_4567_89ac, [0; 10]) > id);
         for text in ["", "01234567-89ab-7fff-bfff-fffffffffff", "01234567-89ab-7fff-bfff-ffffffffffff0", "é"] {
-            assert_eq!(ElementId::parse(text), None, "{text}");
+            assert_eq!(RequestId::parse(text), None, "{text}");
         }
-        assert_eq!(ElementId::parse("01234567089ab-7fff-bfff-ffffffffffff"), None);
+        assert_eq!(RequestId::parse("01234567089ab-7fff-bfff-ffffffffffff"), None);
     }
 
     #[test]
     fn history_keeps_the_last_attempts() {
-        let mut element = Element::default();
+        let mut element = QueuedRequest::default();
         for status in 0..=u16::try_from(ATTEMPTS_KEPT).unwrap() {
             let end = AttemptEnd::Status(status);
             element.remember(AttemptRecord { try_number: 1, node: 7, started_ms: 1, ended_ms: 2, end });

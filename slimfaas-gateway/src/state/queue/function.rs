@@ -2,7 +2,7 @@
 
 use crate::model::function::FunctionId;
 use crate::state::codec::record;
-use crate::state::queue::element::{Element, ElementPhase};
+use crate::state::queue::element::{QueuedRequest, RequestPhase};
 
 record! {
     /// Elements of one function by phase, and totals of those that are gone. Also the source of metrics and of the API.
@@ -56,27 +56,27 @@ impl FunctionQueue {
         !self.paused && self.running + self.accepted < u64::from(self.slots)
     }
 
-    pub(super) fn count(&mut self, element: &Element) {
+    pub(super) fn count(&mut self, element: &QueuedRequest) {
         *self.counter(element.phase) += 1;
         *self.byte_counter(element.phase) += element.bytes;
     }
 
-    pub(super) fn discount(&mut self, element: &Element) {
+    pub(super) fn discount(&mut self, element: &QueuedRequest) {
         *self.counter(element.phase) -= 1;
         *self.byte_counter(element.phase) -= element.bytes;
     }
 
-    fn counter(&mut self, phase: ElementPhase) -> &mut u64 {
+    fn counter(&mut self, phase: RequestPhase) -> &mut u64 {
         match phase {
-            ElementPhase::Ready => &mut self.ready,
-            ElementPhase::Running { .. } => &mut self.running,
-            ElementPhase::Accepted { .. } => &mut self.accepted,
-            ElementPhase::Waiting => &mut self.waiting,
-            ElementPhase::Dead { .. } => &mut self.dead,
+            RequestPhase::Ready => &mut self.ready,
+            RequestPhase::Running { .. } => &mut self.running,
+            RequestPhase::Accepted { .. } => &mut self.accepted,
+            RequestPhase::Waiting => &mut self.waiting,
+            RequestPhase::Dead { .. } => &mut self.dead,
         }
     }
 
-    fn byte_counter(&mut self, phase: ElementPhase) -> &mut u64 {
-        if matches!(phase, ElementPhase::Dead { .. }) { &mut self.dead_bytes } else { &mut self.bytes }
+    fn byte_counter(&mut self, phase: RequestPhase) -> &mut u64 {
+        if matches!(phase, RequestPhase::Dead { .. }) { &mut self.dead_bytes } else { &mut self.bytes }
     }
 }

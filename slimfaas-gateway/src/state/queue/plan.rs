@@ -15,8 +15,8 @@ use bytes::Bytes;
 
 use crate::model::function::FunctionId;
 use crate::state::codec::{Codec, fixed, record};
-use crate::state::queue::command::{Command, ElementLimits, Enqueue, Limit, Reply, StateEffect};
-use crate::state::queue::element::{AttemptEnd, Element, ElementId, ElementPhase};
+use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
+use crate::state::queue::element::{AttemptEnd, QueuedRequest, RequestId, RequestPhase};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::BodyFile;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
@@ -42,7 +42,7 @@ record! {
         bytes: u64,
         /// The peer that got the last element; ties go to the one after it.
         last_assigned: u64 as fixed,
-        limits: ElementLimits,
+        limits: QueueQuota,
     }
 }
 
@@ -57,7 +57,7 @@ pub struct Queue {
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
     /// Elements that have succeeded since the last `save`, with all attempts.
-    ended: Vec<(ElementId, Element)>,
+    ended: Vec<(RequestId, QueuedRequest)>,
 }
 
 /// The context of one command.
@@ -162,7 +162,7 @@ impl Queue {
         tables.put(StateTable::Meta, META_KEY, &self.meta.to_row())
     }
 
-    pub fn limits(&self) -> ElementLimits {
+    pub fn limits(&self) -> QueueQuota {
         self.meta.limits
     }
 
@@ -194,7 +194,7 @@ impl Queue {
     }
 
     /// Elements that have succeeded since the last `save`.
-    pub fn ended(&self) -> &[(ElementId, Element)] {
+    pub fn ended(&self) -> &[(RequestId, QueuedRequest)] {
         &self.ended
     }
 
@@ -217,7 +217,7 @@ impl Queue {
         if let Some(file) = enqueue.body_file {
             txn.tables.put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
         }
-        let mut element = Element {
+        let mut element = QueuedRequest {
             request: enqueue.place,
             order: self.take_order(),
             function,
@@ -225,13 +225,13 @@ impl Queue {
             bytes,
             body_file: enqueue.body_file,
             policy: enqueue.policy,
-            ..Element::default()
+            ..QueuedRequest::default()
         };
         // With a free slot and no queue, the element starts without becoming ready first.
         let runs_at_once = self.functions.get(&function).is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
         match self.peer_for_next().filter(|_| runs_at_once) {
             Some(peer) => self.start(txn, enqueue.id, &mut element, peer)?,
-            None => self.enter(txn, enqueue.id, &mut element, ElementPhase::Ready, None)?,
+            None => self.enter(txn, enqueue.id, &mut element, RequestPhase::Ready, None)?,
         }
         Ok(Reply::Done)
     }
@@ -262,20 +262,20 @@ impl Queue {
             let id = index::id_in(StateTable::Timers, &key, &value)?;
             let mut element = index::element(txn.tables, id, (StateTable::Timers, &key))?;
             match element.phase {
-                ElementPhase::Waiting => {
+                RequestPhase::Waiting => {
                     self.leave(txn, &mut element)?;
-                    self.enter(txn, id, &mut element, ElementPhase::Ready, None)?;
+                    self.enter(txn, id, &mut element, RequestPhase::Ready, None)?;
                     self.dispatch(txn, element.function)?;
                 }
-                ElementPhase::Running { by, .. } => {
+                RequestPhase::Running { by, .. } => {
                     let attempt = element.attempts;
                     txn.effects.push(StateEffect::Revoked { element: id, attempt, from: by });
                     self.end_attempt(txn, id, element, AttemptEnd::TimedOut)?;
                 }
-                ElementPhase::Accepted { .. } => self.end_attempt(txn, id, element, AttemptEnd::NoCallback)?,
-                ElementPhase::Dead { .. } => self.remove(txn, id, element)?,
-                ElementPhase::Ready => {
-                    return Err(TableError::damaged(StateTable::Timers, &key, "names an element without a timer"));
+                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, element, AttemptEnd::NoCallback)?,
+                RequestPhase::Dead { .. } => self.remove(txn, id, element)?,
+                RequestPhase::Ready => {
+                    return Err(TableError::corrupt(StateTable::Timers, &key, "names an element without a timer"));
                 }
             }
         }
@@ -291,7 +291,7 @@ impl Queue {
         let running = held.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
         for id in running.collect::<Result<Vec<_>>>()? {
             let Some(mut element) = element(txn.tables, id)? else { continue };
-            if let ElementPhase::Running { started_ms, .. } = &mut element.phase {
+            if let RequestPhase::Running { started_ms, .. } = &mut element.phase {
                 *started_ms = started_ms.saturating_add(passed);
             }
             if let Some(time) = &mut element.timer_ms {
@@ -336,7 +336,7 @@ impl Queue {
 
     fn function_mut(&mut self, number: u64) -> Result<&mut FunctionQueue> {
         self.changed_functions.insert(number);
-        let missing = || TableError::damaged(StateTable::Functions, &number.to_be_bytes(), "is missing");
+        let missing = || TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing");
         self.functions.get_mut(&number).ok_or_else(missing)
     }
 
@@ -354,27 +354,27 @@ pub fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
 
 /// The number with which a key begins.
 fn first_number(table: StateTable, key: &[u8]) -> Result<u64> {
-    let number = key.first_chunk().ok_or_else(|| TableError::damaged(table, key, "does not begin with a number"))?;
+    let number = key.first_chunk().ok_or_else(|| TableError::corrupt(table, key, "does not begin with a number"))?;
     Ok(u64::from_be_bytes(*number))
 }
 
 /// The request of an element: in the log, or in a table if its entry was purged.
-pub fn request(tables: &impl TableReader, id: ElementId, element: &Element) -> Result<Bytes> {
+pub fn request(tables: &impl TableReader, id: RequestId, element: &QueuedRequest) -> Result<Bytes> {
     if let Some(request) = tables.value(StateTable::Requests, &id.0)? {
         return Ok(request);
     }
     let content = tables.entry(element.request.entry)?;
     let request = content.as_ref().and_then(|content| element.request.within(content));
-    request.ok_or_else(|| TableError::damaged(StateTable::Requests, &id.0, "is missing"))
+    request.ok_or_else(|| TableError::corrupt(StateTable::Requests, &id.0, "is missing"))
 }
 
 /// The stored state of an element.
-pub fn element(tables: &impl TableReader, id: ElementId) -> Result<Option<Element>> {
+pub fn element(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
     tables.decoded(StateTable::Elements, &id.0)
 }
 
 /// The first element from `from` on, by id, whose body is a file.
-pub fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(ElementId, BodyFile)>> {
+pub fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
     let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
     let id = index::id_in(StateTable::Bodies, &key, &key)?;
     Ok(Some((id, decode(StateTable::Bodies, &key, value)?)))

@@ -14,13 +14,13 @@ record! {
         pub path_and_query: String,
         /// In the order of arrival; names may repeat.
         pub headers: Vec<(String, Bytes)>,
-        pub body: ElementBody,
+        pub body: QueuedBody,
     }
 }
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum ElementBody {
+    pub enum QueuedBody {
         Inline(Bytes) = 0,
         /// In a file beside the log, on each node.
         File(BodyFile) = 1,
@@ -53,9 +53,9 @@ impl StoredHead {
         Self(writer)
     }
 
-    pub fn with_body(self, body: &ElementBody) -> Bytes {
+    pub fn with_body(self, body: &QueuedBody) -> Bytes {
         let Self(mut writer) = self;
-        if let ElementBody::Inline(bytes) = body {
+        if let QueuedBody::Inline(bytes) = body {
             writer.0.reserve_exact(bytes.len() + 8);
         }
         body.write(&mut writer);

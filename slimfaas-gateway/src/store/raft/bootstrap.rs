@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::RngCore;
 
-use super::damage;
+use super::corruption;
 use super::database::row;
 use super::links::PeerLinks;
 use super::members::hello;
@@ -59,8 +59,8 @@ fn blocked_by<'a>(name: &str, peers: &'a BTreeMap<String, BootstrapPeer>) -> Vec
 pub(super) struct BootstrapOptions {
     /// How long an empty list of peers may still be incomplete.
     pub(super) after: Duration,
-    /// Damaged files with this node's former content. With any, it only joins.
-    pub(super) damaged_files: Vec<PathBuf>,
+    /// Corrupt files with this node's former content. With any, it only joins.
+    pub(super) corrupt_files: Vec<PathBuf>,
 }
 
 /// Returns when the node has a log.
@@ -101,14 +101,14 @@ pub(super) async fn run(context: StoreContext, disk: Arc<WriterHandle>, options:
                     );
                 }
             }
-        } else if options.damaged_files.is_empty() {
+        } else if options.corrupt_files.is_empty() {
             // No await between the decision and this.
             links.is_bootstrapping.store(true, Ordering::Release);
             return bootstrap(&context, &disk, name).await;
         } else if !context.shared.lost.send_replace(true) {
             tracing::error!(
-                files = damage::listed(&options.damaged_files),
-                "this node's store was damaged, and no peer has its content. To restore a backup, put its store.redb and \
+                files = corruption::listed(&options.corrupt_files),
+                "this node's store was corrupt, and no peer has its content. To restore a backup, put its store.redb and \
                  store.log beside these files; to start with an empty store, move these files away. Then restart this \
                  gateway"
             );

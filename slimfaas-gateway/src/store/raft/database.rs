@@ -52,8 +52,8 @@ pub(super) fn open(path: &Path) -> std::result::Result<Arc<Database>, redb::Data
         private::if_exists(std::fs::remove_file(&unfinished))?;
         builder.create_with_backend(FileBackend::new(private::open(&unfinished)?)?)?.close()?;
         std::fs::rename(&unfinished, path)?;
-        if let Some(folder) = path.parent() {
-            private::sync_folder(folder)?;
+        if let Some(dir) = path.parent() {
+            private::sync_dir(dir)?;
         }
     }
     builder.open(path).map(Arc::new)
@@ -147,7 +147,7 @@ pub(super) fn raft_row(
 ) -> Result<Option<Bytes>> {
     let Some(stored) = table.get(name.as_bytes()).map_err(failed)? else { return Ok(None) };
     let checked = checked(RAFT_SUM, name.as_bytes(), stored.value());
-    checked.map(Some).map_err(|problem| TableError::damaged(StateTable::Meta, name.as_bytes(), problem))
+    checked.map(Some).map_err(|problem| TableError::corrupt(StateTable::Meta, name.as_bytes(), problem))
 }
 
 pub(super) fn read_raft_row<T>(
@@ -246,7 +246,7 @@ impl StateImage {
         let key = own_key(name);
         let Some(stored) = self.state.get(&*key).map_err(failed)? else { return Ok(None) };
         let checked = checked(OWN_SUM, &key, stored.value());
-        let row = checked.map_err(|problem| TableError::damaged(StateTable::Meta, name.as_bytes(), problem))?;
+        let row = checked.map_err(|problem| TableError::corrupt(StateTable::Meta, name.as_bytes(), problem))?;
         decode_row(Some(row), name, read)
     }
 }
@@ -261,7 +261,7 @@ pub(super) fn required_number(
     name: &'static str,
 ) -> Result<u64> {
     let number = read_raft_row(raft, name, Reader::fixed)?;
-    number.ok_or_else(|| TableError::damaged(StateTable::Meta, name.as_bytes(), "is missing"))
+    number.ok_or_else(|| TableError::corrupt(StateTable::Meta, name.as_bytes(), "is missing"))
 }
 
 /// Removes all state tables except one.
@@ -322,7 +322,7 @@ fn value(
 ) -> Result<Option<Bytes>> {
     let whole = key_in(of, key);
     let Some(stored) = table.get(&*whole).map_err(failed)? else { return Ok(None) };
-    checked(of as u8, &whole, stored.value()).map(Some).map_err(|problem| TableError::damaged(of, key, problem))
+    checked(of as u8, &whole, stored.value()).map(Some).map_err(|problem| TableError::corrupt(of, key, problem))
 }
 
 fn first(table: &impl ReadableTable<&'static [u8], &'static [u8]>, of: StateTable, from: &[u8]) -> Result<Option<Row>> {
@@ -333,7 +333,7 @@ fn first(table: &impl ReadableTable<&'static [u8], &'static [u8]>, of: StateTabl
     let key = whole[1..].to_vec();
     match checked(of as u8, whole, stored.value()) {
         Ok(value) => Ok(Some((key, value))),
-        Err(problem) => Err(TableError::damaged(of, &key, problem)),
+        Err(problem) => Err(TableError::corrupt(of, &key, problem)),
     }
 }
 

@@ -104,7 +104,7 @@ pub(super) struct SavedLog {
 }
 
 impl SavedLog {
-    /// `last`: the last entry of the log's file.
+    /// `last`: the last entry of the write-ahead log.
     pub(super) fn read(database: &Database, last: Option<LogId>) -> tables::Result<Self> {
         let transaction = database.begin_read().map_err(failed)?;
         let raft = transaction.open_table(database::RAFT).map_err(failed)?;

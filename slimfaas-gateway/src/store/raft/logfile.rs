@@ -1,4 +1,4 @@
-//! The log's file, which replaces a log in redb: pending entries take one sequential write and one sync, where redb
+//! The write-ahead log, which replaces a log in redb: pending entries take one sequential write and one sync, where redb
 //! writes a dozen scattered pages.
 //!
 //! Readers see one sequence of bytes that only grows. It is divided into slots of equal size, which are in the file in
@@ -6,7 +6,7 @@
 //! new disk space. The places of the slots and the start of the log are a row of the database ([`LogLayout`]).
 //!
 //! Bytes behind the last whole frame are an unfinished write, unless a later frame or the database says that they were
-//! synced: then the file is damaged. `docs/storage-format.md` has the format.
+//! synced: then the file is corrupt. `docs/storage-format.md` has the format.
 
 mod frame;
 
@@ -105,7 +105,7 @@ impl LogFile {
     ///
     /// # Errors
     ///
-    /// [`TableError::DamagedLog`] if something that was synced is missing.
+    /// [`TableError::CorruptLog`] if something that was synced is missing.
     pub(super) fn open(
         disk: Box<dyn StorageBackend>,
         kept: Option<LogLayout>,
@@ -285,7 +285,7 @@ impl LogFile {
             return Ok(None);
         }
         let Some(head) = FrameHeader::read(&bytes, self.seed, at) else { return Ok(None) };
-        // Before allocating: the length may be damaged.
+        // Before allocating: the length may be corrupt.
         let begin = at + HEAD_BYTES as u64;
         if self.parts(begin, head.body).is_none() {
             return Ok(None);
@@ -322,12 +322,12 @@ impl LogFile {
             inner.end = at;
         }
         if at < synced {
-            return Err(self.damaged(purged, CHANGED));
+            return Err(self.corrupt(purged, CHANGED));
         }
         match self.behind(at)? {
             LogTail::Nothing => {}
             LogTail::Unfinished => self.wipe(at)?,
-            LogTail::Synced => return Err(self.damaged(purged, CHANGED)),
+            LogTail::Synced => return Err(self.corrupt(purged, CHANGED)),
         }
         // A killed process may have written without a sync.
         self.sync()?;
@@ -338,8 +338,8 @@ impl LogFile {
     }
 
     /// Names the entry after the last readable one.
-    fn damaged(&self, purged: Option<u64>, problem: &'static str) -> TableError {
-        TableError::DamagedLog { index: self.after_last(purged), problem }
+    fn corrupt(&self, purged: Option<u64>, problem: &'static str) -> TableError {
+        TableError::CorruptLog { index: self.after_last(purged), problem }
     }
 
     fn after_last(&self, purged: Option<u64>) -> u64 {
@@ -453,7 +453,7 @@ impl LogPin {
 
     /// The entries of a frame that the frame itself does not remove again.
     fn frame(&self, at: u64, index: u64) -> Result<Vec<LogEntry>> {
-        let (_, body) = self.file.frame_at(at)?.ok_or(TableError::DamagedLog { index, problem: CHANGED })?;
+        let (_, body) = self.file.frame_at(at)?.ok_or(TableError::CorruptLog { index, problem: CHANGED })?;
         let mut entries: Vec<LogEntry> = Vec::new();
         for record in records(body).map_err(TableError::undecodable_entry(index))? {
             let (from, entry) = match record {

@@ -9,7 +9,7 @@ use redb::{Database, ReadableDatabase};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::damage::StoreFiles;
+use super::corruption::StoreFiles;
 use super::database::{
     self, LogContents, RAFT, StateImage, StateTables, failed, put_raft, raft_row, read_raft_row, required_number, row,
 };

@@ -34,7 +34,7 @@ pub(in crate::store) struct StoreShared {
     pub(super) next_due: watch::Sender<Option<u64>>,
     /// Why the writer has failed. It reports no success after that.
     pub(super) failure: watch::Sender<Option<Arc<str>>>,
-    /// The files were damaged, and no peer has their content.
+    /// The files were corrupt, and no peer has their content.
     pub(super) lost: watch::Sender<bool>,
     /// This process as the state should name it. Changes when it was declared dead.
     pub(super) me: watch::Sender<PeerRun>,
@@ -50,7 +50,7 @@ pub(in crate::store) struct StoreShared {
     pub(super) effects: mpsc::UnboundedSender<Effect>,
     /// Start of the writer's present write, or [`Tick::NEVER`].
     writing_since: AtomicU64,
-    /// File that records damage for the next start.
+    /// File that records corruption for the next start.
     mark: Option<PathBuf>,
     pub(super) counters: StoreCounters,
     time: Mutex<LogTime>,
@@ -191,10 +191,10 @@ impl StoreShared {
         if !self.end(&problem) {
             return;
         }
-        if let (true, Some(mark)) = (error.is_damage(), &self.mark)
+        if let (true, Some(mark)) = (error.is_corruption(), &self.mark)
             && let Err(error) = std::fs::write(mark, &problem)
         {
-            tracing::error!(%error, "failed to record the damage for the next start");
+            tracing::error!(%error, "failed to record the corruption for the next start");
         }
     }
 }

@@ -8,7 +8,7 @@ use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
 use tokio::sync::{mpsc, watch};
 
-use super::damage;
+use super::corruption;
 use super::database::{self, StateImage};
 use super::links::{CallHeader, RaftCallError, kind};
 use super::log::RaftLog;
@@ -24,7 +24,7 @@ use crate::model::peer::{DesiredNodes, NOWHERE, Peer};
 use crate::state::codec::Writer;
 use crate::state::entry::{Batch, encode_entry};
 use crate::state::queue::command::{Command, Enqueue};
-use crate::state::queue::element::{ElementId, PeerRun, Policy, RequestLocation};
+use crate::state::queue::element::{PeerRun, Policy, RequestId, RequestLocation};
 use crate::state::snapshot::{Position, chunk_at};
 use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{StateTable, TableReader, Tables};
@@ -35,11 +35,11 @@ struct Fresh(DiskWriter);
 
 impl StoreBuilder<Types, RaftLog, StateMachine, tempfile::TempDir> for Fresh {
     async fn build(&self) -> Result<(tempfile::TempDir, RaftLog, StateMachine), StorageError> {
-        let folder = tempfile::tempdir().unwrap();
-        let files = damage::open(folder.path(), false).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let files = corruption::open(dir.path(), false).unwrap();
         let OpenedStore { log, machine, .. } =
             open(files, "a", 0, self.0.clone(), mpsc::unbounded_channel().0, None).unwrap();
-        Ok((folder, log, machine))
+        Ok((dir, log, machine))
     }
 }
 
@@ -64,13 +64,13 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
 #[tokio::test]
 async fn keeps_the_log_until_the_snapshot_is_installed() {
     cov_mark::check!(log_goes_with_the_installed_state);
-    let folder = tempfile::tempdir().unwrap();
-    let files = damage::open(folder.path(), false).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let files = corruption::open(dir.path(), false).unwrap();
     let (effects, mut effects_out) = mpsc::unbounded_channel();
     let OpenedStore { disk, shared, .. } = open(files, "a", 0, DiskWriter::Inline, effects, None).unwrap();
     let (me, function) = (*shared.me.borrow(), FunctionId::new("demo", "f"));
     let enqueue = Enqueue {
-        id: ElementId([1; 16]),
+        id: RequestId([1; 16]),
         function: function.clone(),
         policy: Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
         request: "the request".into(),
@@ -114,13 +114,13 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
 }
 
 /// Of a new node `a` whose `peers` do not run.
-fn options(folder: &tempfile::TempDir, peers: &[&str], have_run: bool) -> StoreOptions {
+fn options(dir: &tempfile::TempDir, peers: &[&str], have_run: bool) -> StoreOptions {
     let peer = |name: &&str| Peer { name: (*name).into(), address: NOWHERE, ready: false };
     let mut desired = DesiredNodes::named([]);
     desired.have_run = have_run;
     StoreOptions {
         name: "a".into(),
-        folder: folder.path().to_owned(),
+        dir: dir.path().to_owned(),
         backend: None,
         writer: DiskWriter::Inline,
         transport: Arc::new(Port { net: Arc::default(), at: ([127, 0, 0, 1], 1).into() }),
@@ -134,8 +134,8 @@ fn options(folder: &tempfile::TempDir, peers: &[&str], have_run: bool) -> StoreO
 #[tokio::test(start_paused = true)]
 async fn bootstraps_without_absent_peers_only_if_all_nodes_are_new() {
     for have_run in [false, true] {
-        let folder = tempfile::tempdir().unwrap();
-        let (store, worker, _effects) = Store::open(options(&folder, &["b", "c"], have_run)).await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (store, worker, _effects) = Store::open(options(&dir, &["b", "c"], have_run)).await.unwrap();
         let mut role = store.role();
         let leads = role.wait_for(|role| role.leads);
         let outcome = tokio::select! {
@@ -149,8 +149,8 @@ async fn bootstraps_without_absent_peers_only_if_all_nodes_are_new() {
 /// The call that brings the last chunk may end before Raft has asked for the installation.
 #[tokio::test]
 async fn installs_a_snapshot_whole_although_the_next_one_begins() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _worker, _effects) = Store::open(options(&folder, &[], false)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _worker, _effects) = Store::open(options(&dir, &[], false)).await.unwrap();
     let leader = 9;
     let chunk = |index: u64, number: u64, is_last: bool| {
         let mut rows = MemoryTables::default();
@@ -182,8 +182,8 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
 
 #[tokio::test]
 async fn a_snapshot_reads_the_requests_of_an_entry_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let files = damage::open(folder.path(), false).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let files = corruption::open(dir.path(), false).unwrap();
     let (effects, _effects_out) = mpsc::unbounded_channel();
     let OpenedStore { disk, shared, database, file, .. } =
         open(files, "a", 0, DiskWriter::Inline, effects, None).unwrap();
@@ -193,14 +193,14 @@ async fn a_snapshot_reads_the_requests_of_an_entry_once() {
     let content = image.entry(1).unwrap();
     assert!(content.is_some());
     // Reading the file again would fail.
-    std::fs::write(folder.path().join("store.log"), []).unwrap();
+    std::fs::write(dir.path().join("store.log"), []).unwrap();
     assert_eq!(image.entry(1).unwrap(), content);
 }
 
 /// A former leader may purge entries before its last call to a follower, which assumes that they begin where it asked.
 #[tokio::test]
 async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
-    let (_folder, mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
+    let (_dir, mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
     let from = PeerRun { node: 7, incarnation: 1 };
     log.blocking_append((1..=8).map(|index| entry(index, from, Vec::new()))).await.unwrap();
     log.purge(entry(5, from, Vec::new()).log_id).await.unwrap();

@@ -1,8 +1,8 @@
-//! Writes to the disk. Jobs that arrive during a sync are done together: one sync of the log's file serves all entries
+//! Writes to the disk. Jobs that arrive during a sync are done together: one sync of the write-ahead log serves all entries
 //! that were appended.
 //!
 //! Applying needs no sync, as a restart applies the log's entries again. The database's transaction therefore stays
-//! open. It is committed now and then for readers, and synced when the log's file needs more slots (`logfile.rs`) and
+//! open. It is committed now and then for readers, and synced when the write-ahead log needs more slots (`logfile.rs`) and
 //! for what is not in the log: votes, identities, a snapshot. The log is always synced first, so that the state on the
 //! disk is never ahead of it.
 //!
@@ -40,10 +40,10 @@ const READABLE_AFTER: Duration = Duration::from_millis(10);
 /// Jobs done together have about this many bytes at most, to bound their memory and the latency of the first.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// The most that an entry takes in the log's file beyond [`wire::entry_size`], including its frame.
+/// The most that an entry takes in the write-ahead log beyond [`wire::entry_size`], including its frame.
 const ENTRY_OVERHEAD: u64 = 64;
 
-/// More than a membership takes in the log's file.
+/// More than a membership takes in the write-ahead log.
 const MEMBERSHIP_BYTES: u64 = 64 << 10;
 
 pub(super) struct StoreWriter {
@@ -55,7 +55,7 @@ pub(super) struct StoreWriter {
     log: LogContents,
     /// To be appended to the log next.
     frame: LogFrame,
-    /// The least free room of the log's file.
+    /// The least free room of the write-ahead log.
     ahead: u64,
     /// Uncommitted changes of the database.
     unfinished: Option<WriteTransaction>,
@@ -239,7 +239,7 @@ impl StoreWriter {
         self.unfinished.is_some() && clock::now() >= self.began + READABLE_AFTER
     }
 
-    /// Syncs the log's file if it has changed.
+    /// Syncs the write-ahead log if it has changed.
     fn sync(&self) -> Result<()> {
         if self.log.file.is_synced() {
             return Ok(());
@@ -250,7 +250,7 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Adds slots to the log's file. The database must have their places before they are used.
+    /// Adds slots to the write-ahead log. The database must have their places before they are used.
     fn make_room(&mut self, room: u64) -> Result<()> {
         self.log.file.grow(room + 2 * self.ahead)?;
         if self.unfinished.is_none() {
@@ -259,7 +259,7 @@ impl StoreWriter {
         self.commit(true)
     }
 
-    /// Everything in the log's file must be synced.
+    /// Everything in the write-ahead log must be synced.
     fn commit(&mut self, keeps: bool) -> Result<()> {
         let Some(mut transaction) = self.unfinished.take() else { return Ok(()) };
         if keeps {
@@ -506,7 +506,7 @@ impl Job {
         !matches!(self, Self::Apply { .. } | Self::Receive { .. } | Self::Show { .. } | Self::Purge { .. })
     }
 
-    /// The most that it takes in the log's file.
+    /// The most that it takes in the write-ahead log.
     pub(super) fn room(&self) -> u64 {
         match self {
             Self::Append { entries, .. } => entries.iter().map(room_of).sum(),

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::model::function::FunctionId;
 use crate::model::peer::{DesiredNodes, Peer};
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, ElementId, Policy, RequestLocation};
+use crate::state::queue::element::{AttemptEnd, Policy, RequestId, RequestLocation};
 use crate::store::transport::{Calling, Lane, Transport, TransportError};
 use crate::store::{DiskWriter, Effect, Effects, Store, StoreError, StoreOptions};
 
@@ -73,20 +73,20 @@ pub(crate) struct Cluster {
     pub(crate) net: Arc<Net>,
     pub(crate) listed: watch::Sender<Arc<[Peer]>>,
     desired: watch::Sender<DesiredNodes>,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) dir: tempfile::TempDir,
     pub(crate) nodes: BTreeMap<String, TestNode>,
     next_port: u16,
 }
 
 impl Cluster {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let listed = watch::Sender::new(Arc::new([]) as Arc<[Peer]>);
         Self {
             net: Arc::default(),
             listed,
             desired: watch::Sender::default(),
-            folder,
+            dir,
             nodes: BTreeMap::new(),
             next_port: 1,
         }
@@ -105,13 +105,13 @@ impl Cluster {
         // Like a pod, it returns with another address.
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        let folder = self.folder.path().join(name);
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
         self.list(name, Some(at));
         let opened = async {
             loop {
                 // The tasks of a killed node keep its file open until each is dropped.
-                match open(&self.net, name, &folder, at, self.listed.subscribe(), self.desired.subscribe()).await {
+                match open(&self.net, name, &dir, at, self.listed.subscribe(), self.desired.subscribe()).await {
                     Err(StoreError::Unopened(problem)) if problem.contains("already open") => {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
@@ -211,14 +211,14 @@ impl Cluster {
 pub(crate) async fn open(
     net: &Arc<Net>,
     name: &str,
-    folder: &Path,
+    dir: &Path,
     at: SocketAddr,
     peers: watch::Receiver<Arc<[Peer]>>,
     desired: watch::Receiver<DesiredNodes>,
 ) -> Result<TestNode, StoreError> {
     let options = StoreOptions {
         name: name.into(),
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         backend: None,
         writer: DiskWriter::Thread,
         transport: Arc::new(Port { net: Arc::clone(net), at }),
@@ -237,8 +237,8 @@ pub(crate) async fn open(
     Ok(TestNode { store, effects, at, stop, tasks })
 }
 
-pub(crate) fn id(number: u64) -> ElementId {
-    ElementId(u128::from(number).to_be_bytes())
+pub(crate) fn id(number: u64) -> RequestId {
+    RequestId(u128::from(number).to_be_bytes())
 }
 
 pub(crate) fn function(name: &str) -> FunctionId {
@@ -268,7 +268,7 @@ impl TestNode {
     }
 
     /// The next delivery: its element and try.
-    pub(crate) async fn delivery(&mut self) -> (ElementId, u32, u32) {
+    pub(crate) async fn delivery(&mut self) -> (RequestId, u32, u32) {
         loop {
             let effect =
                 tokio::time::timeout(WAIT, self.effects.recv()).await.expect("something is delivered").unwrap();
@@ -279,7 +279,7 @@ impl TestNode {
         }
     }
 
-    pub(crate) async fn complete(&self, element: ElementId, attempt: u32, status: u16) -> Reply {
+    pub(crate) async fn complete(&self, element: RequestId, attempt: u32, status: u16) -> Reply {
         self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(status) }).await
     }
 }

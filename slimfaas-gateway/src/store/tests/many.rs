@@ -169,7 +169,7 @@ async fn loses_nothing_when_all_stop_and_one_disk_is_lost() {
     for name in ["a", "b", "c"] {
         cluster.stop(name).await;
     }
-    std::fs::remove_dir_all(cluster.folder.path().join("c")).unwrap();
+    std::fs::remove_dir_all(cluster.dir.path().join("c")).unwrap();
     cluster.start("a").await;
     cluster.start("b").await;
     cluster.until_voters(3).await;
@@ -185,7 +185,7 @@ async fn updates_two_nodes_in_turn_without_volumes() {
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
     for name in ["b", "a"] {
         cluster.stop(name).await;
-        std::fs::remove_dir_all(cluster.folder.path().join(name)).unwrap();
+        std::fs::remove_dir_all(cluster.dir.path().join(name)).unwrap();
         cluster.start(name).await;
         cluster.until_voters(2).await;
     }
@@ -202,7 +202,7 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_node() {
     }
     let former = cluster.store("c").me().node;
     cluster.kill("c").await;
-    std::fs::remove_file(cluster.folder.path().join("c/store.redb")).unwrap();
+    std::fs::remove_file(cluster.dir.path().join("c/store.redb")).unwrap();
     cluster.start("c").await;
     let store = cluster.store("c");
     assert_ne!(store.me().node, former);
@@ -314,34 +314,34 @@ async fn until_purged(cluster: &Cluster, index: u64) {
 }
 
 #[tokio::test]
-async fn restores_damaged_files_from_the_peers() {
+async fn restores_corrupt_files_from_the_peers() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for number in 1..=50 {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
     cluster.store("c").catch_up(WAIT).await.unwrap();
     cluster.kill("c").await;
-    let folder = cluster.folder.path().join("c");
-    flip_bit(&folder, &40_u64.to_be_bytes().repeat(128)).await;
+    let dir = cluster.dir.path().join("c");
+    flip_bit(&dir, &40_u64.to_be_bytes().repeat(128)).await;
     cluster.start("c").await;
     cluster.until_voters(3).await;
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.request(id(40)).unwrap().unwrap(), 40_u64.to_be_bytes().repeat(128));
     for kept in ["store.redb.damaged", "store.log.damaged"] {
-        assert!(folder.join(kept).try_exists().unwrap(), "damaged files are kept: {kept}");
+        assert!(dir.join(kept).try_exists().unwrap(), "corrupt files are kept: {kept}");
     }
 }
 
 /// In the log of a killed node, once its files are closed.
-async fn flip_bit(folder: &std::path::Path, within: &[u8]) {
+async fn flip_bit(dir: &std::path::Path, within: &[u8]) {
     let closed = async {
-        while !crate::store::raft::tests::is_closed(&folder.join("store.redb")) {
+        while !crate::store::raft::tests::is_closed(&dir.join("store.redb")) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(WAIT, closed).await.unwrap();
-    let file = folder.join("store.log");
+    let file = dir.join("store.log");
     let mut bytes = std::fs::read(&file).unwrap();
     let at = bytes.windows(within.len()).position(|window| window == within).expect("it is stored");
     bytes[at] ^= 1;

@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, budget, enqueue, function, id};
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, ElementPhase};
+use crate::state::queue::element::{AttemptEnd, RequestPhase};
 use crate::store::{Effect, REQUEST_BYTES_MAX, StoreError};
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn a_restarted_node_redelivers_what_was_running() {
     assert_eq!(node.delivery().await, (id(2), 1, 1));
     node.store.show().await.unwrap();
     let found = node.store.element(id(3)).unwrap().unwrap();
-    assert_eq!((found.function, found.element.phase), (function("f"), ElementPhase::Ready));
+    assert_eq!((found.function, found.element.phase), (function("f"), RequestPhase::Ready));
     cluster.stop("a").await;
 }
 
@@ -76,7 +76,7 @@ async fn pages_through_dead_letters() {
 }
 
 #[tokio::test]
-async fn reports_a_damaged_log_entry() {
+async fn reports_a_corrupt_log_entry() {
     let disk = super::disk::PowerDisk::default();
     let node = super::power::start(&disk, crate::store::DiskWriter::Thread).await.unwrap();
     let long = 7_u64.to_be_bytes().repeat(128);
@@ -86,7 +86,7 @@ async fn reports_a_damaged_log_entry() {
     assert_eq!(disk.flip_bits_in(&long), 1, "it is in the log");
     let again = disk.after_power_failure(super::disk::Luck::Nothing);
     let opened = super::power::start(&again, crate::store::DiskWriter::Thread).await;
-    let Err(error) = opened else { panic!("a damaged file is opened") };
+    let Err(error) = opened else { panic!("a corrupt file is opened") };
     let named = error.to_string();
     assert!(named.contains("log entry ") && named.contains("does not have its checksum"), "{error}");
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::cluster::{Net, Port, WAIT, budget, enqueue, function, id};
 use super::disk::{Half, Luck, PowerDisk};
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::{AttemptEnd, ElementPhase};
+use crate::state::queue::element::{AttemptEnd, RequestPhase};
 use crate::store::{DiskWriter, Effects, Store, StoreOptions};
 
 pub(super) struct SingleNode {
@@ -25,7 +25,7 @@ pub(super) async fn start(disk: &PowerDisk, writer: DiskWriter) -> Result<Single
     let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let options = StoreOptions {
         name: "a".into(),
-        folder: std::path::PathBuf::new(),
+        dir: std::path::PathBuf::new(),
         backend: Some(disk.backend()),
         writer,
         transport: Arc::new(Port { net: Arc::new(Net::default()), at }),
@@ -97,10 +97,10 @@ async fn check(disk: &PowerDisk, acknowledged: &Acknowledged, context: &str) {
     let running = node.store.queue(&function("f")).unwrap().running;
     let held = (1..=ELEMENTS).filter(|number| {
         let found = node.store.element(id(*number)).unwrap();
-        found.is_some_and(|found| matches!(found.element.phase, ElementPhase::Running { .. }))
+        found.is_some_and(|found| matches!(found.element.phase, RequestPhase::Running { .. }))
     });
     let held = held.count() as u64
-        + u64::from(matches!(node.store.element(id(99)).unwrap().unwrap().element.phase, ElementPhase::Running { .. }));
+        + u64::from(matches!(node.store.element(id(99)).unwrap().unwrap().element.phase, RequestPhase::Running { .. }));
     assert_eq!(held, running, "{context}");
     assert_eq!(*node.store.failure().borrow(), None, "{context}");
 }

@@ -59,7 +59,7 @@ impl Collector for AsyncCollector {
             ),
             gauges(
                 "slimfaas_function_queue_oldest_ready_seconds",
-                "Age of the stored request that has waited longest for a slot of its function.",
+                "Age of the queued request that has waited longest for a slot of its function.",
                 oldest.collect(),
             ),
             gauges(

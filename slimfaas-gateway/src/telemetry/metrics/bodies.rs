@@ -1,4 +1,4 @@
-//! Large bodies of stored requests, which are files.
+//! Large bodies of queued requests, which are files.
 
 use prometheus::proto::MetricFamily;
 
@@ -9,11 +9,11 @@ pub(super) fn families(bodies: &BodyState) -> [MetricFamily; 8] {
     let number = |value: u64| vec![gauge(&[], i64::try_from(value).unwrap_or(i64::MAX))];
     let refused = bodies.refused.iter().map(|(reason, count)| counter(&[("reason", reason)], *count));
     [
-        gauges("slimfaas_bodies", "Bodies of stored requests that are files on this node.", number(bodies.files)),
+        gauges("slimfaas_bodies", "Bodies of queued requests that are files on this node.", number(bodies.files)),
         gauges("slimfaas_bodies_bytes", "Their bytes.", number(bodies.bytes)),
         gauges(
             "slimfaas_bodies_missing",
-            "Bodies of stored requests that this node lacks and fetches from others.",
+            "Bodies of queued requests that this node lacks and fetches from others.",
             number(bodies.missing),
         ),
         counters(
@@ -34,11 +34,11 @@ pub(super) fn families(bodies: &BodyState) -> [MetricFamily; 8] {
         counters(
             "slimfaas_bodies_damaged_total",
             "Bodies, here or from others, that were found not to be what was stored.",
-            vec![counter(&[], bodies.damaged)],
+            vec![counter(&[], bodies.corrupt)],
         ),
         counters(
             "slimfaas_bodies_swept_total",
-            "Bodies that belonged to no stored request any more and were removed.",
+            "Bodies that belonged to no queued request any more and were removed.",
             vec![counter(&[], bodies.swept)],
         ),
     ]

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slimfaas_gateway::state::queue::element::ElementId;
+use slimfaas_gateway::state::queue::element::RequestId;
 
 use super::{Seen, Verdict, violated};
 use crate::journal::Event;
@@ -13,11 +13,11 @@ use crate::oracle::Oracle;
 #[derive(Default)]
 pub(super) struct Completed {
     /// The first index after which each element was seen.
-    present: BTreeMap<ElementId, u64>,
+    present: BTreeMap<RequestId, u64>,
     /// The first later index at which it was gone.
-    gone: BTreeMap<ElementId, u64>,
+    gone: BTreeMap<RequestId, u64>,
     /// The completed elements that each node's process has seen.
-    known_gone: BTreeMap<Arc<str>, BTreeSet<ElementId>>,
+    known_gone: BTreeMap<Arc<str>, BTreeSet<RequestId>>,
 }
 
 impl Completed {
@@ -25,7 +25,7 @@ impl Completed {
         let Some((index, whole)) = seen.applied.as_ref().and_then(|new| Some((new.index, new.whole.as_ref()?))) else {
             return Ok(());
         };
-        let once = |id: &ElementId| oracle.lives.get(id).is_some_and(|life| life.proposed == 1);
+        let once = |id: &RequestId| oracle.lives.get(id).is_some_and(|life| life.proposed == 1);
         for id in whole.elements.keys() {
             let first = self.present.entry(*id).or_insert(index);
             *first = index.min(*first);
@@ -34,7 +34,7 @@ impl Completed {
                 return violated("completed", problem);
             }
         }
-        let absent: Vec<ElementId> = self
+        let absent: Vec<RequestId> = self
             .present
             .iter()
             .filter(|(id, first)| **first < index && !whole.elements.contains_key(id))

@@ -7,7 +7,7 @@ use slimfaas_gateway::state::entry::decode_entry;
 use slimfaas_gateway::state::jobs::command::JobCommand;
 use slimfaas_gateway::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_gateway::state::queue::command::Command;
-use slimfaas_gateway::state::queue::element::ElementId;
+use slimfaas_gateway::state::queue::element::RequestId;
 
 use super::{Seen, Verdict, violated};
 use crate::journal::Event;
@@ -15,18 +15,18 @@ use crate::oracle::Oracle;
 
 #[derive(Default)]
 pub(super) struct Runs {
-    started: BTreeSet<ElementId>,
+    started: BTreeSet<RequestId>,
     /// Deleted by an operator. The gateway may learn of it only when it tries to start the run.
-    vanished: BTreeSet<ElementId>,
-    refused: BTreeSet<ElementId>,
+    vanished: BTreeSet<RequestId>,
+    refused: BTreeSet<RequestId>,
     /// The schedule and instant of each run that a schedule proposed.
-    firings: BTreeMap<ElementId, Firing>,
+    firings: BTreeMap<RequestId, Firing>,
     /// The run that was started for each instant.
-    fired: BTreeMap<Firing, ElementId>,
+    fired: BTreeMap<Firing, RequestId>,
 }
 
 /// A schedule and an instant, in milliseconds.
-type Firing = (ElementId, u64);
+type Firing = (RequestId, u64);
 
 impl Runs {
     pub(super) fn check_event(&mut self, oracle: &Oracle, event: &Event) -> Verdict {
@@ -44,7 +44,7 @@ impl Runs {
         }
     }
 
-    fn started(&mut self, oracle: &Oracle, run: ElementId, active: u64, most: u64) -> Verdict {
+    fn started(&mut self, oracle: &Oracle, run: RequestId, active: u64, most: u64) -> Verdict {
         if !self.started.insert(run) && !self.vanished.contains(&run) {
             return violated("runs", format!("{run} was started again"));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use slimfaas_gateway::scaler::demand::{Demand, DemandMemory, needed};
 
-use crate::dice::Dice;
+use crate::rng::SharedRng;
 use crate::scaling::replicas::{Autoscaler, GatewayCounts, Observation, REPLICAS_MAX};
 
 /// Counts of a peer that are older make the load incomplete.
@@ -27,7 +27,7 @@ pub struct Peers {
 /// Each gateway keeps a memory; the leader's answer counts.
 pub struct Gateways {
     peers: Peers,
-    dice: Dice,
+    rng: SharedRng,
     /// What all have counted, for each of the last seconds.
     counted: VecDeque<Vec<GatewayCounts>>,
     nodes: Vec<Node>,
@@ -42,7 +42,7 @@ struct Node {
 
 impl Gateways {
     pub fn new(peers: Peers, seed: u64) -> Self {
-        Self { peers, dice: Dice::new(seed), counted: VecDeque::new(), nodes: Vec::new() }
+        Self { peers, rng: SharedRng::new(seed), counted: VecDeque::new(), nodes: Vec::new() }
     }
 }
 
@@ -65,7 +65,7 @@ impl Autoscaler for Gateways {
             for (peer, received) in node.received.iter_mut().enumerate() {
                 if peer == this {
                     *received = (seen.now, seen.gateways[peer]);
-                } else if self.counted.len() > self.peers.delay && !self.dice.chance(self.peers.lost) {
+                } else if self.counted.len() > self.peers.delay && !self.rng.chance(self.peers.lost) {
                     *received = (seen.now, self.counted[0][peer]);
                 }
             }

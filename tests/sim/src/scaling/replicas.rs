@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
 
-use crate::dice::Dice;
+use crate::rng::SharedRng;
 use crate::scaling::traces::{Arrival, lognormal};
 
 /// A function and where it runs. Times are in seconds.
@@ -121,7 +121,7 @@ pub fn simulate(setup: Setup, arrivals: &[Arrival], autoscaler: &mut dyn Autosca
 
 struct Site {
     setup: Setup,
-    dice: Dice,
+    rng: SharedRng,
     now: f64,
     /// All that there ever were; the first one is the database.
     replicas: Vec<Worker>,
@@ -177,7 +177,7 @@ impl Worker {
         (self.cores / f64::from(self.in_flight)).min(1.0)
     }
 
-    /// Returns the processor time used since the last time.
+    /// Returns the CPU time used since the last time.
     fn work(&mut self, now: f64) -> f64 {
         let passed = now - self.progress_at;
         self.progress_at = now;
@@ -240,7 +240,7 @@ impl Site {
     fn new(setup: Setup, seed: u64) -> Self {
         Self {
             setup,
-            dice: Dice::new(seed),
+            rng: SharedRng::new(seed),
             now: 0.0,
             replicas: vec![Worker::new(setup.database.unwrap_or(f64::INFINITY), 0.0)],
             current: Vec::new(),
@@ -296,7 +296,7 @@ impl Site {
         let replicas = replicas.min(REPLICAS_MAX) as usize;
         self.changes += u32::from(replicas != self.current.len());
         while self.current.len() < replicas {
-            let starts_in = self.setup.start_up * start_up_spread(&self.dice);
+            let starts_in = self.setup.start_up * start_up_spread(&self.rng);
             self.current.push(self.replicas.len());
             self.schedule(self.now + starts_in, Occurrence::Ready(self.replicas.len()));
             self.replicas.push(Worker::new(self.setup.cores, self.now));
@@ -316,7 +316,7 @@ impl Site {
 
     fn arrive(&mut self, work: f64) {
         let gateway =
-            if self.gateways.len() > 1 { self.dice.within(1..=self.gateways.len() as u64) as usize - 1 } else { 0 };
+            if self.gateways.len() > 1 { self.rng.within(1..=self.gateways.len() as u64) as usize - 1 } else { 0 };
         self.gateways[gateway].came += 1;
         self.last_call = self.now;
         self.gateways[gateway].waiting += 1;
@@ -411,7 +411,7 @@ impl Site {
     }
 }
 
-fn start_up_spread(dice: &Dice) -> f64 {
+fn start_up_spread(rng: &SharedRng) -> f64 {
     // The median is 1, not the mean.
-    lognormal((0.25_f64 * 0.25 / 2.0).exp(), 0.25)(dice)
+    lognormal((0.25_f64 * 0.25 / 2.0).exp(), 0.25)(rng)
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use rand::distributions::Standard;
 
-use crate::dice::Dice;
+use crate::rng::SharedRng;
 
 /// One call.
 #[derive(Clone, Copy, Debug)]
@@ -17,17 +17,17 @@ pub struct Arrival {
 }
 
 /// Calls for `until` seconds: `rate(t)` per second on average, independent of each other.
-pub fn poisson(seed: u64, until: f64, rate: impl Fn(f64) -> f64, work: impl Fn(&Dice) -> f64) -> Vec<Arrival> {
-    let dice = Dice::new(seed);
+pub fn poisson(seed: u64, until: f64, rate: impl Fn(f64) -> f64, work: impl Fn(&SharedRng) -> f64) -> Vec<Arrival> {
+    let rng = SharedRng::new(seed);
     let highest = (0..=until as u32).map(|second| rate(f64::from(second))).fold(0.0, f64::max);
     let (mut arrivals, mut at) = (Vec::new(), 0.0);
     loop {
-        at += exponential(&dice, 1.0 / highest);
+        at += exponential(&rng, 1.0 / highest);
         if at >= until {
             return arrivals;
         }
-        if uniform(&dice) * highest <= rate(at) {
-            arrivals.push(Arrival { at, work: work(&dice) });
+        if uniform(&rng) * highest <= rate(at) {
+            arrivals.push(Arrival { at, work: work(&rng) });
         }
     }
 }
@@ -39,10 +39,10 @@ pub fn step(low: f64, high: f64, when: Range<f64>) -> impl Fn(f64) -> f64 {
 
 /// Bursts of `length` seconds, after gaps of random lengths.
 pub fn bursts(seed: u64, low: f64, high: f64, mean_gap: f64, length: f64, until: f64) -> impl Fn(f64) -> f64 {
-    let dice = Dice::new(seed);
+    let rng = SharedRng::new(seed);
     let (mut begins, mut at) = (Vec::new(), 0.0);
     while at < until {
-        at += exponential(&dice, mean_gap) + length;
+        at += exponential(&rng, mean_gap) + length;
         begins.push(at);
     }
     move |t| if begins.iter().any(|begin| (*begin..begin + length).contains(&t)) { high } else { low }
@@ -55,44 +55,44 @@ pub fn wave(low: f64, high: f64, period: f64) -> impl Fn(f64) -> f64 {
 
 /// Each minute has a rate of its own, lognormal and correlated. Counts by the minute of public traces are as uneven.
 pub fn uneven(seed: u64, mean: f64, sigma: f64, until: f64) -> impl Fn(f64) -> f64 {
-    let dice = Dice::new(seed);
+    let rng = SharedRng::new(seed);
     let mut level = 0.0;
     let minutes = 0..(until / 60.0) as usize + 2;
     let rates = minutes.map(|_| {
-        level = 0.7 * level + 0.51_f64.sqrt() * sigma * normal(&dice);
+        level = 0.7 * level + 0.51_f64.sqrt() * sigma * normal(&rng);
         mean * (level - sigma * sigma / 2.0).exp()
     });
     let rates: Vec<f64> = rates.collect();
     move |t| rates[(t / 60.0) as usize]
 }
 
-pub fn lognormal(mean: f64, sigma: f64) -> impl Fn(&Dice) -> f64 {
-    move |dice| mean * (sigma * normal(dice) - sigma * sigma / 2.0).exp()
+pub fn lognormal(mean: f64, sigma: f64) -> impl Fn(&SharedRng) -> f64 {
+    move |rng| mean * (sigma * normal(rng) - sigma * sigma / 2.0).exp()
 }
 
 /// Pareto's distribution: a few calls are most of the work.
-pub fn heavy_tail(least: f64, most: f64) -> impl Fn(&Dice) -> f64 {
-    move |dice| most.min(least * (1.0 - uniform(dice)).powf(-1.0 / 1.5))
+pub fn heavy_tail(least: f64, most: f64) -> impl Fn(&SharedRng) -> f64 {
+    move |rng| most.min(least * (1.0 - uniform(rng)).powf(-1.0 / 1.5))
 }
 
 /// One of ten calls is long.
-pub fn short_or_long(short: f64, long: f64) -> impl Fn(&Dice) -> f64 {
-    move |dice| if uniform(dice) < 0.9 { short } else { long }
+pub fn short_or_long(short: f64, long: f64) -> impl Fn(&SharedRng) -> f64 {
+    move |rng| if uniform(rng) < 0.9 { short } else { long }
 }
 
-fn uniform(dice: &Dice) -> f64 {
-    dice.roll(|rng| rand::Rng::sample(rng, Standard))
+fn uniform(rng: &SharedRng) -> f64 {
+    rng.roll(|rng| rand::Rng::sample(rng, Standard))
 }
 
-fn exponential(dice: &Dice, mean: f64) -> f64 {
-    -(1.0 - uniform(dice)).ln() * mean
+fn exponential(rng: &SharedRng, mean: f64) -> f64 {
+    -(1.0 - uniform(rng)).ln() * mean
 }
 
 /// The standard normal distribution, by the ratio of uniform numbers (Kinderman and Monahan).
-fn normal(dice: &Dice) -> f64 {
+fn normal(rng: &SharedRng) -> f64 {
     let width = 4.0 * (-0.5_f64).exp() / 2.0_f64.sqrt();
     loop {
-        let (first, second) = (uniform(dice), 1.0 - uniform(dice));
+        let (first, second) = (uniform(rng), 1.0 - uniform(rng));
         let value = width * (first - 0.5) / second;
         if value * value / 4.0 <= -second.ln() {
             return value;

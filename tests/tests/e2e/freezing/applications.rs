@@ -12,7 +12,7 @@ use slimfaas_tests::tools;
 
 use super::{SOON, deploy, function, install, is_frozen, pod_of, uninstall, wait_frozen};
 use crate::e2e::cluster::wait;
-use crate::e2e::site::Site;
+use crate::e2e::fixture::Fixture;
 
 /// Wakes of each application; 50 by default.
 const WAKES: &str = "SLIMFAAS_FREEZE_WAKES";
@@ -25,7 +25,7 @@ const QUIET: (&str, &str) = ("SLIMFAAS_FREEZE_QUIET_SECONDS", "1");
 /// For a JVM on a busy machine.
 const START: Duration = Duration::from_secs(300);
 
-/// Name and command. Their programs are those of this machine, whose folders the pods mount.
+/// Name and command. Their programs are those of this machine, whose directories the pods mount.
 fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
     let words = |command: &[&str]| command.iter().map(|word| (*word).to_owned()).collect();
     let node = "require('http').createServer((_, answer) => answer.end('[]')).listen(8080)";
@@ -56,16 +56,16 @@ fn spring() -> Result<PathBuf> {
 /// The manifests of an application.
 fn application(name: &str, command: &[String], replicas: u64) -> Result<Value> {
     let program = Path::new(command.last().filter(|_| name == "spring-boot").unwrap_or(&command[0]));
-    let own = program.parent().context("a program is in a folder")?.display().to_string();
-    let folders =
+    let own = program.parent().context("a program is in a directory")?.display().to_string();
+    let dirs =
         ["/usr", "/lib", "/lib64", "/etc"].into_iter().chain([&*own].into_iter().filter(|own| *own != "/usr/bin"));
-    let folders: Vec<&str> = folders.collect();
+    let dirs: Vec<&str> = dirs.collect();
     let volume = |(at, path): (usize, &&str)| json!({"name": format!("v{at}"), "hostPath": {"path": path}});
     let mount = |(at, path): (usize, &&str)| json!({"name": format!("v{at}"), "mountPath": path, "readOnly": true});
     let mut objects = function(
         name,
         &json!({
-            "command": command, "volumeMounts": folders.iter().enumerate().map(mount).collect::<Vec<_>>(),
+            "command": command, "volumeMounts": dirs.iter().enumerate().map(mount).collect::<Vec<_>>(),
             "readinessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 10, "timeoutSeconds": 5},
             "livenessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 10, "timeoutSeconds": 5, "initialDelaySeconds": 60},
         }),
@@ -74,32 +74,31 @@ fn application(name: &str, command: &[String], replicas: u64) -> Result<Value> {
     deployment["replicas"] = json!(replicas);
     // Some programs ignore the signal when they are the first process of a container.
     deployment["template"]["spec"]["terminationGracePeriodSeconds"] = json!(1);
-    deployment["template"]["spec"]["volumes"] = folders.iter().enumerate().map(volume).collect();
+    deployment["template"]["spec"]["volumes"] = dirs.iter().enumerate().map(volume).collect();
     Ok(objects)
 }
 
 /// Time of a call by the gateway.
-fn call(site: &Site, name: &str) -> Result<Duration> {
+fn call(fixture: &Fixture, name: &str) -> Result<Duration> {
     let began = Instant::now();
-    let answer = site.call(&format!("/function/{name}/"))?;
+    let answer = fixture.call(&format!("/function/{name}/"))?;
     ensure!(answer.status == 200, "{name}: {} {}", answer.status, answer.text());
     Ok(began.elapsed())
 }
 
-/// The folders below `/proc` of a pod's processes.
-fn processes(site: &Site, name: &str) -> Result<Vec<PathBuf>> {
-    let pod = pod_of(site, name)?;
+/// The directories below `/proc` of a pod's processes.
+fn processes(fixture: &Fixture, name: &str) -> Result<Vec<PathBuf>> {
+    let pod = pod_of(fixture, name)?;
     let uid = pod["metadata"]["uid"].as_str().context("a UID")?;
-    let folders = std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
-    let is_in_pod =
-        |folder: &PathBuf| std::fs::read_to_string(folder.join("cgroup")).is_ok_and(|text| text.contains(uid));
-    Ok(folders.filter(is_in_pod).collect())
+    let dirs = std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
+    let is_in_pod = |dir: &PathBuf| std::fs::read_to_string(dir.join("cgroup")).is_ok_and(|text| text.contains(uid));
+    Ok(dirs.filter(is_in_pod).collect())
 }
 
 /// Resident memory of a pod's processes without files, and that in swap space, in KiB.
-fn memory(site: &Site, name: &str) -> Result<(u64, u64)> {
+fn memory(fixture: &Fixture, name: &str) -> Result<(u64, u64)> {
     let mut sums = (0, 0);
-    for process in processes(site, name)? {
+    for process in processes(fixture, name)? {
         let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
         let kib = |name: &str| -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -110,12 +109,12 @@ fn memory(site: &Site, name: &str) -> Result<(u64, u64)> {
     Ok(sums)
 }
 
-/// Processor time that a pod's processes have used.
-fn processor_time(site: &Site, name: &str) -> Result<Duration> {
+/// CPU time that a pod's processes have used.
+fn cpu_time(fixture: &Fixture, name: &str) -> Result<Duration> {
     /// `USER_HZ`, the same on all architectures of interest.
     const TICKS_PER_SECOND: u64 = 100;
     let mut ticks = 0;
-    for process in processes(site, name)? {
+    for process in processes(fixture, name)? {
         let stat = std::fs::read_to_string(process.join("stat"))?;
         // The name of the program, in brackets, may contain spaces. `utime` and `stime` are the fields 14 and 15.
         let (_, fields) = stat.rsplit_once(')').context("a name")?;
@@ -173,54 +172,54 @@ fn applications_wake_from_swap_space() -> Result<()> {
 fn measure(how: &str, page_out: (&str, &str)) -> Result<()> {
     let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
     let applications = applications()?;
-    let Some(site) = install(&format!("applications-{}", how.replace(' ', "-")), &[QUIET, page_out])? else {
+    let Some(fixture) = install(&format!("applications-{}", how.replace(' ', "-")), &[QUIET, page_out])? else {
         return Ok(());
     };
     report::line("| application | state | first byte, median | 99th percentile | MiB resident before → after |");
     let mut measured = Vec::new();
     for (name, command) in &applications {
-        site.apply(&application(name, command, 0)?.to_string())?;
-        site.wait_known(name)?;
+        fixture.apply(&application(name, command, 0)?.to_string())?;
+        fixture.wait_known(name)?;
         if page_out == NEVER {
-            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&site, name)?));
+            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&fixture, name)?));
         }
-        call(&site, name)?;
-        let memory = memory(&site, name)?;
+        call(&fixture, name)?;
+        let memory = memory(&fixture, name)?;
         measured.push((*name, memory, memory, Vec::new()));
     }
     // In turns, since each needs some seconds until it is frozen.
     for _ in 0..wakes {
         for (name, before, after, times) in &mut measured {
-            wait_frozen(&site, name)?;
+            wait_frozen(&fixture, name)?;
             if page_out == AT_ONCE {
                 wait(&format!("the memory of {name} is out"), SOON, || {
-                    *after = memory(&site, name)?;
+                    *after = memory(&fixture, name)?;
                     Ok((after.0 * 2 <= before.0 && after.1 > 0).then_some(()))
                 })?;
             }
-            times.push(call(&site, name)?);
+            times.push(call(&fixture, name)?);
         }
     }
     for (name, before, after, mut times) in measured {
-        let container = &pod_of(&site, name)?["status"]["containerStatuses"][0];
+        let container = &pod_of(&fixture, name)?["status"]["containerStatuses"][0];
         ensure!(container["restartCount"] == 0, "{name} has restarted");
         let ((median, p99), before, after) = (percentiles(&mut times), before.0 / 1024, after.0 / 1024);
         report::line(format_args!("| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"));
     }
-    uninstall(&site)
+    uninstall(&fixture)
 }
 
 /// Median and 99th percentile of starts from zero.
-fn cold_starts(site: &Site, name: &str) -> Result<String> {
+fn cold_starts(fixture: &Fixture, name: &str) -> Result<String> {
     let mut times = Vec::new();
     for _ in 0..COLD_STARTS {
-        if site.replicas("deployment", name)? > 0 {
+        if fixture.replicas("deployment", name)? > 0 {
             // While it is in use, the gateway would start it again.
-            wait_frozen(site, name)?;
-            site.kubectl(&["scale", "deployment", name, "--replicas=0"])?;
+            wait_frozen(fixture, name)?;
+            fixture.kubectl(&["scale", "deployment", name, "--replicas=0"])?;
         }
-        wait("it has stopped", SOON, || Ok(site.list("pods", &format!("app={name}"))?.is_empty().then_some(())))?;
-        times.push(call(site, name)?);
+        wait("it has stopped", SOON, || Ok(fixture.list("pods", &format!("app={name}"))?.is_empty().then_some(())))?;
+        times.push(call(fixture, name)?);
     }
     let (median, slowest) = percentiles(&mut times);
     Ok(format!("{median:.0} ms | {slowest:.0} ms"))
@@ -230,7 +229,7 @@ fn cold_starts(site: &Site, name: &str) -> Result<String> {
 #[ignore = "needs 12 GiB of memory and 10 minutes: cargo xtask cluster compare cold-starts"]
 fn a_crowd_sleeps_in_little_memory() -> Result<()> {
     let _zram = Zram::start("16G")?;
-    let Some(site) = install("crowd", &[QUIET, AT_ONCE])? else { return Ok(()) };
+    let Some(fixture) = install("crowd", &[QUIET, AT_ONCE])? else { return Ok(()) };
     let free = || -> Result<u64> {
         let text = std::fs::read_to_string("/proc/meminfo")?;
         let kib = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")).context("it is there")?;
@@ -245,13 +244,13 @@ fn a_crowd_sleeps_in_little_memory() -> Result<()> {
     // They start at once, which takes longer than this probe allows.
     pod["spec"]["containers"][0].as_object_mut().context("a container")?.remove("livenessProbe");
     let before = free()?;
-    site.apply(&manifests.to_string())?;
+    fixture.apply(&manifests.to_string())?;
     wait("all of them are ready", START * 3, || {
-        let ready = site.get("deployment", name)?["status"]["readyReplicas"].as_u64();
+        let ready = fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64();
         Ok((ready == Some(CROWD)).then_some(()))
     })?;
     let awake = before.saturating_sub(free()?);
-    wait("all of them are frozen", START, || Ok(is_frozen(&site, name)?.then_some(())))?;
+    wait("all of them are frozen", START, || Ok(is_frozen(&fixture, name)?.then_some(())))?;
     let mut last = free()?;
     wait("their memory is out", START, || {
         std::thread::sleep(Duration::from_secs(5));
@@ -259,7 +258,7 @@ fn a_crowd_sleeps_in_little_memory() -> Result<()> {
         Ok((now <= std::mem::replace(&mut last, now) + 20).then_some(()))
     })?;
     let (asleep, compressed) = (before.saturating_sub(free()?), Zram::used()?);
-    let pods = site.list("pods", &format!("app={name}"))?;
+    let pods = fixture.list("pods", &format!("app={name}"))?;
     let addresses = pods.iter().filter_map(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
     let began = Instant::now();
     let calls: Vec<_> = addresses
@@ -279,7 +278,7 @@ fn a_crowd_sleeps_in_little_memory() -> Result<()> {
         times.len(),
         times.iter().max().context("there are some")?
     ));
-    uninstall(&site)
+    uninstall(&fixture)
 }
 
 /// The swap space is smaller than what is to be paged out.
@@ -287,31 +286,29 @@ fn a_crowd_sleeps_in_little_memory() -> Result<()> {
 #[ignore = "changes the machine's swap space: cargo xtask cluster compare cold-starts"]
 fn pods_stay_frozen_when_the_swap_space_is_full() -> Result<()> {
     let _zram = Zram::start("64M")?;
-    let Some(site) = install("full_swap", &[QUIET, AT_ONCE])? else { return Ok(()) };
+    let Some(fixture) = install("full_swap", &[QUIET, AT_ONCE])? else { return Ok(()) };
     let program = "import os\nfrom wsgiref.simple_server import make_server as make\nheld = os.urandom(200 << 20)\n\
                    def app(_, start):\n start('200 OK', []); return [str(sum(held[::4096])).encode()]\n\
                    make('', 8080, app).serve_forever()";
     let command = ["/usr/bin/python3", "-c", program].map(str::to_owned);
-    site.apply(&application("large", &command, 1)?.to_string())?;
-    wait(
-        "it is ready",
-        START,
-        || Ok((site.get("deployment", "large")?["status"]["readyReplicas"] == 1).then_some(())),
-    )?;
-    site.wait_known("large")?;
-    let expected = site.call("/function/large/")?;
+    fixture.apply(&application("large", &command, 1)?.to_string())?;
+    wait("it is ready", START, || {
+        Ok((fixture.get("deployment", "large")?["status"]["readyReplicas"] == 1).then_some(()))
+    })?;
+    fixture.wait_known("large")?;
+    let expected = fixture.call("/function/large/")?;
     ensure!(expected.status == 200, "{}", expected.text());
     for _ in 0..3 {
-        wait_frozen(&site, "large")?;
+        wait_frozen(&fixture, "large")?;
         std::thread::sleep(Duration::from_secs(5));
-        let (resident, swapped) = memory(&site, "large")?;
+        let (resident, swapped) = memory(&fixture, "large")?;
         report::line(format_args!("200 MiB in 64 MiB of swap space: {resident} KiB stayed, {swapped} KiB are out"));
         ensure!(swapped > 0 && resident > 100 * 1024, "the swap space should be full");
-        ensure!(is_frozen(&site, "large")?);
-        ensure!(site.call("/function/large/")?.text() == expected.text(), "its memory has changed");
+        ensure!(is_frozen(&fixture, "large")?);
+        ensure!(fixture.call("/function/large/")?.text() == expected.text(), "its memory has changed");
     }
-    ensure!(pod_of(&site, "large")?["status"]["containerStatuses"][0]["restartCount"] == 0);
-    uninstall(&site)
+    ensure!(pod_of(&fixture, "large")?["status"]["containerStatuses"][0]["restartCount"] == 0);
+    uninstall(&fixture)
 }
 
 /// Each kind of probe, for as long as `SLIMFAAS_FREEZE_MINUTES` says.
@@ -319,7 +316,7 @@ fn pods_stay_frozen_when_the_swap_space_is_full() -> Result<()> {
 #[ignore = "takes an hour: SLIMFAAS_FREEZE_MINUTES=60 cargo xtask cluster compare cold-starts"]
 fn probes_see_a_healthy_pod() -> Result<()> {
     let minutes: u64 = std::env::var("SLIMFAAS_FREEZE_MINUTES").map_or(Ok(5), |text| text.parse())?;
-    let Some(site) = install("probes", &[QUIET, NEVER])? else { return Ok(()) };
+    let Some(fixture) = install("probes", &[QUIET, NEVER])? else { return Ok(()) };
     let http = json!({"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 10});
     let tcp = json!({"tcpSocket": {"port": 8080}, "periodSeconds": 10});
     let grpc = json!({"grpc": {"port": 8080}, "periodSeconds": 10});
@@ -327,26 +324,26 @@ fn probes_see_a_healthy_pod() -> Result<()> {
     let exec = json!({"exec": {"command": command}, "periodSeconds": 10, "timeoutSeconds": 2});
     let probes = [("http", http), ("tcp", tcp), ("grpc", grpc), ("exec", exec), ("none", Value::Null)];
     for (name, probe) in &probes {
-        deploy(&site, name, &json!({"readinessProbe": probe, "livenessProbe": probe}))?;
-        wait_frozen(&site, name)?;
+        deploy(&fixture, name, &json!({"readinessProbe": probe, "livenessProbe": probe}))?;
+        wait_frozen(&fixture, name)?;
     }
-    let used = || probes.iter().map(|(name, _)| processor_time(&site, name)).collect::<Result<Vec<_>>>();
+    let used = || probes.iter().map(|(name, _)| cpu_time(&fixture, name)).collect::<Result<Vec<_>>>();
     let before = used()?;
     let end = Instant::now() + Duration::from_secs(minutes * 60);
     while Instant::now() < end {
         std::thread::sleep(Duration::from_secs(5));
         for (name, _) in &probes {
-            let pod = pod_of(&site, name)?;
+            let pod = pod_of(&fixture, name)?;
             let container = &pod["status"]["containerStatuses"][0];
             ensure!(container["restartCount"] == 0 && container["ready"] == true, "{name}: {container}");
-            ensure!(is_frozen(&site, name)?, "{name} is awake: {}", site.status(name)?);
+            ensure!(is_frozen(&fixture, name)?, "{name} is awake: {}", fixture.status(name)?);
         }
     }
     for ((name, _), (after, before)) in probes.iter().zip(used()?.into_iter().zip(before)) {
         let used = after.saturating_sub(before);
         report::line(format_args!(
-            "{minutes} minutes frozen, probes: {name}; no restart, always ready, {used:?} of processor time"
+            "{minutes} minutes frozen, probes: {name}; no restart, always ready, {used:?} of CPU time"
         ));
     }
-    uninstall(&site)
+    uninstall(&fixture)
 }

@@ -52,7 +52,7 @@ fn exec_probes_leave_a_frozen_container_alone() -> Result<()> {
     ensure!(failing_restarts > 0, "the kubelet restarts nothing, so this test shows nothing: {said}");
     ensure!(refused > 0, "no probe was made: {said}");
     report::line(format_args!(
-        "{minutes} minutes frozen, probes: exec; no restart, always ready, {} ms of processor time",
+        "{minutes} minutes frozen, probes: exec; no restart, always ready, {} ms of CPU time",
         used / 1000
     ));
     Ok(())
@@ -65,7 +65,7 @@ fn find_programs() -> Result<Vec<(&'static str, PathBuf)>> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let mut programs = vec![("kubelet", kubelet)];
     for name in PROGRAMS {
-        let found = std::env::split_paths(&paths).map(|folder| folder.join(name)).find(|path| path.is_file());
+        let found = std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file());
         programs.push((name, found.with_context(|| format!("{name} is missing"))?));
     }
     Ok(programs)

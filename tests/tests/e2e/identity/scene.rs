@@ -15,7 +15,7 @@ use slimfaas_tests::report;
 
 use crate::e2e::actor::Actor;
 use crate::e2e::cluster::wait;
-use crate::e2e::site::{Install, Site, cluster_cgroup, in_agents};
+use crate::e2e::fixture::{Fixture, Install, cluster_cgroup, in_agents};
 
 /// Who calls. `watched` and `foreign` are pods of other namespaces, of which the gateway watches the first; `node` is a
 /// process of a node outside every pod, and `outside` one of another machine.
@@ -45,7 +45,7 @@ const FUNCTIONS: &[(&str, &[(&str, &str)])] = &[
 
 pub(super) struct Scene {
     pub(super) callers: Vec<Caller>,
-    pub(super) site: Site,
+    pub(super) fixture: Fixture,
     nodes: [String; 2],
     /// Of all processes of the cluster.
     cgroup: PathBuf,
@@ -101,26 +101,26 @@ impl Scene {
         let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
         let in_pod = in_agents(&cgroup)?;
         let install = Install { replicas: 2, agents_cgroup: Some(&in_pod), ..Install::default() };
-        let Some(site) = Site::install(test, &install)? else { return Ok(None) };
-        let listed = site.cluster.json(&["get", "nodes"])?;
+        let Some(fixture) = Fixture::install(test, &install)? else { return Ok(None) };
+        let listed = fixture.cluster.json(&["get", "nodes"])?;
         let items = listed["items"].as_array().into_iter().flatten();
         let names = items.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect::<Vec<_>>();
         let nodes: [String; 2] = names.try_into().ok().context("the cluster needs two nodes")?;
         let machine = Machine::connect()?;
-        let mut scene = Self { callers: Vec::new(), site, nodes, cgroup, _machine: machine };
+        let mut scene = Self { callers: Vec::new(), fixture, nodes, cgroup, _machine: machine };
         scene.populate()?;
         Ok(Some(scene))
     }
 
     fn populate(&mut self) -> Result<()> {
         for namespace in [self.namespace_of("watched"), self.namespace_of("foreign")] {
-            self.site.cluster.kubectl(&["create", "namespace", &namespace])?;
+            self.fixture.cluster.kubectl(&["create", "namespace", &namespace])?;
         }
         let watched = self.namespace_of("watched");
         self.let_gateway_watch(&watched)?;
         // Not before it may: it waits for all that it is to watch.
-        self.site.kubectl(&["set", "env", "statefulset/slimfaas", &format!("SlimFaas__Namespaces={watched}")])?;
-        self.site.wait_ready("slimfaas", 2)?;
+        self.fixture.kubectl(&["set", "env", "statefulset/slimfaas", &format!("SlimFaas__Namespaces={watched}")])?;
+        self.fixture.wait_ready("slimfaas", 2)?;
         for (name, annotations) in FUNCTIONS {
             self.apply_workload(name, annotations, false)?;
         }
@@ -129,7 +129,7 @@ impl Scene {
         }
         self.apply_workload("host-network", &[], true)?;
         let node_port = r#"{"spec": {"type": "NodePort"}}"#;
-        self.site.kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
+        self.fixture.kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
         self.wait_agents()?;
         for node in 0..2 {
             for kind in CALLERS {
@@ -173,38 +173,38 @@ impl Scene {
 
     /// A container's control group, and its network namespace.
     fn process_of(&self, pod: &Pod) -> Result<(PathBuf, PathBuf)> {
-        let folder = find_folder(&self.cgroup, &format!("pod{}", pod.uid)).context("the pod has no control group")?;
-        for entry in fs::read_dir(&folder)? {
+        let dir = find_dir(&self.cgroup, &format!("pod{}", pod.uid)).context("the pod has no control group")?;
+        for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
             if let Some(process) = processes.lines().next() {
                 return Ok((path, PathBuf::from(format!("/proc/{process}/ns/net"))));
             }
         }
-        anyhow::bail!("no process is in {}", folder.display())
+        anyhow::bail!("no process is in {}", dir.display())
     }
 
     fn namespace_of(&self, workload: &str) -> String {
         match workload {
             "watched" | "foreign" => format!("e2e-{workload}-{}", std::process::id()),
-            _ => self.site.namespace.clone(),
+            _ => self.fixture.namespace.clone(),
         }
     }
 
     /// As in the gateway's own namespace, without the Lease.
     fn let_gateway_watch(&self, namespace: &str) -> Result<()> {
-        let role = self.site.get("role", "slimfaas")?;
+        let role = self.fixture.get("role", "slimfaas")?;
         let rules: Vec<&Value> = role["rules"].as_array().context("rules")?.iter().collect();
         let rules: Vec<_> = rules.into_iter().filter(|rule| rule["apiGroups"][0] != "coordination.k8s.io").collect();
         let name = json!({"name": "slimfaas", "namespace": namespace});
         let api = "rbac.authorization.k8s.io";
-        let account = json!({"kind": "ServiceAccount", "name": "slimfaas", "namespace": self.site.namespace});
+        let account = json!({"kind": "ServiceAccount", "name": "slimfaas", "namespace": self.fixture.namespace});
         let all = json!({"apiVersion": "v1", "kind": "List", "items": [
             {"apiVersion": format!("{api}/v1"), "kind": "Role", "metadata": name, "rules": rules},
             {"apiVersion": format!("{api}/v1"), "kind": "RoleBinding", "metadata": name, "subjects": [account],
              "roleRef": {"apiGroup": api, "kind": "Role", "name": "slimfaas"}},
         ]});
-        self.site.cluster.apply(namespace, &all.to_string())
+        self.fixture.cluster.apply(namespace, &all.to_string())
     }
 
     /// A Deployment with a pod on each node, and its Service.
@@ -245,12 +245,12 @@ impl Scene {
              "spec": {"replicas": 2, "selector": {"matchLabels": labels}, "template": pod}},
             {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": service},
         ]});
-        self.site.cluster.apply(&self.namespace_of(name), &all.to_string())
+        self.fixture.cluster.apply(&self.namespace_of(name), &all.to_string())
     }
 
     fn list(&self, workload: &str, selector: &str) -> Result<Vec<Pod>> {
         let namespace = self.namespace_of(workload);
-        let list = self.site.cluster.json(&["--namespace", &namespace, "get", "pods", "--selector", selector])?;
+        let list = self.fixture.cluster.json(&["--namespace", &namespace, "get", "pods", "--selector", selector])?;
         Ok(list["items"].as_array().into_iter().flatten().filter_map(Pod::of).collect())
     }
 
@@ -286,8 +286,8 @@ impl Scene {
         });
         let selector = "--selector=app.kubernetes.io/component=agent";
         outcome.with_context(|| {
-            let logs = self.site.kubectl(&["logs", selector, "--tail=20", "--prefix"]);
-            let described = self.site.kubectl(&["describe", "pods", selector]);
+            let logs = self.fixture.kubectl(&["logs", selector, "--tail=20", "--prefix"]);
+            let described = self.fixture.kubectl(&["describe", "pods", selector]);
             format!("{}\n{}", logs.unwrap_or_default(), described.unwrap_or_default())
         })
     }
@@ -296,7 +296,7 @@ impl Scene {
     fn wait_guarded(&mut self) -> Result<()> {
         for node in 0..2 {
             let command = format!("get {} {PATH} -", self.pod("private", node)?.at(8080));
-            let by_gateway = format!("get {} /function/private{PATH} -", self.site.address);
+            let by_gateway = format!("get {} /function/private{PATH} -", self.fixture.address);
             for (kind, command, expected) in [
                 ("foreign", &command, "ignored"),
                 ("neighbour", &command, "200"),
@@ -318,7 +318,7 @@ impl Scene {
     }
 
     pub(super) fn service(&self, name: &str) -> Result<Service> {
-        let service = self.site.get("service", name)?;
+        let service = self.fixture.get("service", name)?;
         let ports = &service["spec"]["ports"][0];
         let number = |value: &Value| value.as_u64().and_then(|port| u16::try_from(port).ok()).context("a port");
         let inside = service["spec"]["clusterIP"].as_str().context("an address")?.parse()?;
@@ -357,8 +357,8 @@ impl Scene {
 
     /// Kills the agent process of a pod.
     pub(super) fn kill(&self, pod: &Pod) -> Result<()> {
-        let folder = find_folder(&self.cgroup, &format!("pod{}", pod.uid)).context("the pod has no control group")?;
-        for entry in fs::read_dir(&folder)? {
+        let dir = find_dir(&self.cgroup, &format!("pod{}", pod.uid)).context("the pod has no control group")?;
+        for entry in fs::read_dir(&dir)? {
             let path = entry?.path().join("cgroup.procs");
             for process in fs::read_to_string(path).unwrap_or_default().lines() {
                 let name = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
@@ -368,7 +368,7 @@ impl Scene {
                 }
             }
         }
-        anyhow::bail!("no agent runs in {}", folder.display())
+        anyhow::bail!("no agent runs in {}", dir.display())
     }
 
     /// Sends a request from this machine, to which the status ports are open.
@@ -382,10 +382,10 @@ impl Scene {
         self.ask(self.gateway_pod(0)?.at(5000), path)
     }
 
-    /// As the documentation says: no agent runs, and then `detach` on each node with the same rights.
+    /// As the documentation says: no agent runs, and then `detach` on each node with the same permissions.
     pub(super) fn remove_agents(&self) -> Result<()> {
-        let agents = self.site.get("daemonset", "slimfaas-agent")?;
-        self.site.kubectl(&["delete", "daemonset", "slimfaas-agent", "--wait=true"])?;
+        let agents = self.fixture.get("daemonset", "slimfaas-agent")?;
+        self.fixture.kubectl(&["delete", "daemonset", "slimfaas-agent", "--wait=true"])?;
         wait("no agent runs", SOON, || Ok(self.agents()?.is_empty().then_some(())))?;
         let labels = json!({"app": "detach"});
         let mut pod = agents["spec"]["template"].clone();
@@ -402,9 +402,9 @@ impl Scene {
             "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "detach"},
             "spec": {"selector": {"matchLabels": labels}, "template": pod},
         });
-        self.site.apply(&set.to_string())?;
+        self.fixture.apply(&set.to_string())?;
         wait("what was pinned is gone from both nodes", SOON, || {
-            Ok((self.site.get("daemonset", "detach")?["status"]["numberReady"] == 2).then_some(()))
+            Ok((self.fixture.get("daemonset", "detach")?["status"]["numberReady"] == 2).then_some(()))
         })
     }
 }
@@ -416,21 +416,21 @@ impl Drop for Scene {
         let mut commands = vec![vec!["delete", "clusterrole,clusterrolebinding", "slimfaas-agent"]];
         let others = [self.namespace_of("watched"), self.namespace_of("foreign")];
         commands.extend(others.iter().map(|name| vec!["delete", "namespace", name.as_str(), "--wait=false"]));
-        if std::thread::panicking() || self.site.get("daemonset", "slimfaas-agent").is_ok() {
+        if std::thread::panicking() || self.fixture.get("daemonset", "slimfaas-agent").is_ok() {
             // The tests after this one are not to be guarded.
             if let Err(error) = self.remove_agents() {
                 report::line(format_args!("agents' programs may be left on the nodes: {error:#}"));
             }
         }
         for command in commands {
-            if let Err(error) = self.site.cluster.kubectl(&command) {
+            if let Err(error) = self.fixture.cluster.kubectl(&command) {
                 report::line(format_args!("{error:#}"));
             }
         }
     }
 }
 
-fn find_folder(below: &Path, name: &str) -> Option<PathBuf> {
+fn find_dir(below: &Path, name: &str) -> Option<PathBuf> {
     for entry in fs::read_dir(below).ok()?.flatten() {
         let path = entry.path();
         if !path.is_dir() {
@@ -439,7 +439,7 @@ fn find_folder(below: &Path, name: &str) -> Option<PathBuf> {
         if entry.file_name() == name {
             return Some(path);
         }
-        if let Some(found) = find_folder(&path, name) {
+        if let Some(found) = find_dir(&path, name) {
             return Some(found);
         }
     }

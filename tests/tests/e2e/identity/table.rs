@@ -52,7 +52,7 @@ pub(super) fn check(scene: &mut Scene, forwarded: &str) -> Result<()> {
         // A pod on each node; a Service takes whom it likes.
         for node in 0..if *route == Pod { 2 } else { 1 } {
             let inside = match route {
-                Gateway => scene.site.address,
+                Gateway => scene.fixture.address,
                 Service => scene.service(target)?.inside,
                 Pod => scene.pod(target, node)?.at(8080),
             };

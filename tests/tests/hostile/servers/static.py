@@ -1,6 +1,6 @@
-# Serves the files of a folder with Python's own server, over connections that are kept.
+# Serves the files of a directory with Python's own server, over connections that are kept.
 #
-#   python3 static.py PORT FOLDER
+#   python3 static.py PORT DIRECTORY
 import functools
 import http.server
 import sys
@@ -14,6 +14,6 @@ class Handler(http.server.SimpleHTTPRequestHandler):
         pass
 
 
-port, folder = sys.argv[1:]
-handler = functools.partial(Handler, directory=folder)
+port, directory = sys.argv[1:]
+handler = functools.partial(Handler, directory=directory)
 http.server.ThreadingHTTPServer(("127.0.0.1", int(port)), handler).serve_forever()

@@ -93,9 +93,9 @@ fn events_at_once() -> Result<()> {
 
 #[test]
 fn bodies_in_files() -> Result<()> {
-    let (gate, folder) = (Gate::start()?, Scratch::new("store")?);
+    let (gate, dir) = (Gate::start()?, Scratch::new("store")?);
     let gateway = gateway(gate.backend.address, &subscriber(60))
-        .set("SlimFaas__Store__Directory", folder.path().display())
+        .set("SlimFaas__Store__Directory", dir.path().display())
         .set("SlimFaas__Events__MemoryBytes", 1000)
         // Of which one client may take half.
         .set("SlimFaas__Events__FileBytes", 10_000)
@@ -103,7 +103,7 @@ fn bodies_in_files() -> Result<()> {
     assert_eq!(publish_and_leave(&gateway, &[b'x'; 2500])?, 202);
     assert_eq!(publish_and_leave(&gateway, &[b'x'; 2500])?, 202);
     assert_eq!(gateway.metric("slimfaas_event_body_file_bytes", &[])?, 5000);
-    assert_eq!(std::fs::read_dir(folder.path().join("events"))?.count(), 2);
+    assert_eq!(std::fs::read_dir(dir.path().join("events"))?.count(), 2);
     let refused = publish(&gateway, "/publish-event/reload", "", &[b'x'; 1001])?;
     assert_eq!(refused.status, 429);
     assert!(refused.text().contains("bytes of bodies in files"), "{}", refused.text());
@@ -113,7 +113,7 @@ fn bodies_in_files() -> Result<()> {
     eventually("no file is left", LIMIT, || {
         Ok((gateway.metric("slimfaas_event_body_file_bytes", &[])? == 0).then_some(()))
     })?;
-    assert_eq!(std::fs::read_dir(folder.path().join("events"))?.count(), 0);
+    assert_eq!(std::fs::read_dir(dir.path().join("events"))?.count(), 0);
     Ok(())
 }
 

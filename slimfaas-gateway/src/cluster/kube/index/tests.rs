@@ -78,8 +78,8 @@ fn states(index: &Index, name: &str) -> Vec<PodState> {
     index.report(&id(name)).expect("a function").pods.into_iter().map(|pod| pod.state).collect()
 }
 
-const LISTENS: PodProof = PodProof { instance: 0, port: 5000, answers: false };
-const ANSWERS: PodProof = PodProof { instance: 0, port: 5000, answers: true };
+const LISTENS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: false };
+const ANSWERS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: true };
 
 #[test]
 fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
@@ -132,7 +132,7 @@ fn a_pod_serves_before_kubernetes_says_so_and_never_after_it_says_no() {
     index.put_pod(restarted);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
     assert_eq!(index.put_proof(&uid("a"), ANSWERS), Affected::default());
-    index.put_proof(&uid("a"), PodProof { instance: 1, ..ANSWERS });
+    index.put_proof(&uid("a"), ReadinessProbe { instance: 1, ..ANSWERS });
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
 }
 
@@ -186,7 +186,7 @@ fn a_wrong_port_is_replaced_and_said() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
-    index.put_proof(&uid("a"), PodProof { port: 5001, ..ANSWERS });
+    index.put_proof(&uid("a"), ReadinessProbe { port: 5001, ..ANSWERS });
     let report = index.report(&id("fib")).expect("a function");
     assert_eq!(report.pods[0].address, Some(Address::Socket("10.0.0.1:5001".parse().unwrap())));
     assert_eq!(

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
     use crate::cluster::jobs::RunName;
     use crate::model::job::RunSpec;
-    use crate::state::queue::element::ElementId;
+    use crate::state::queue::element::RequestId;
 
     fn cron_job() -> Value {
         json!({
@@ -301,7 +301,7 @@ mod tests {
 
     fn start(template: bool) -> Job {
         let template = template.then(|| read(cron_job()).unwrap().2);
-        let id = ElementId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
+        let id = RequestId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         let value =
             |name: &str, value: &str| EnvVar { name: name.into(), value: Some(value.into()), ..EnvVar::default() };
         let secret = Some(KeyRef { name: "s".into(), key: "k".into() });

@@ -9,11 +9,11 @@ use crate::cluster::kube::pod::{PodFacts, PodOwner, Stage};
 use crate::cluster::seen_runs::SeenRun;
 use crate::model::function::FunctionId;
 use crate::model::job::{RunState, millis_of_ticks};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 
 #[derive(Clone, Debug)]
 pub(super) struct ObservedRun {
-    pub(super) id: ElementId,
+    pub(super) id: RequestId,
     /// The Job, as the owner of the run's pods.
     pub(super) owner: PodOwner,
     pub(super) seen: SeenRun,
@@ -38,7 +38,7 @@ impl ObservedRun {
         };
         let name = job.metadata.name.as_deref()?.into();
         let owner = PodOwner { namespace: Arc::clone(&seen.job.namespace), kind: "Job".into(), name };
-        Some(Self { id: ElementId::parse(labels.get(object::ELEMENT_ID)?)?, owner, seen })
+        Some(Self { id: RequestId::parse(labels.get(object::ELEMENT_ID)?)?, owner, seen })
     }
 }
 

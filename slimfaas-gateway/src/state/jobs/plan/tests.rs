@@ -9,8 +9,8 @@ const JOBS: [&str; 2] = ["a", "b"];
 const JOB_MAX: u32 = 3;
 const TOTAL_MAX: u32 = 4;
 
-fn id(number: u8) -> ElementId {
-    ElementId([number; 16])
+fn id(number: u8) -> RequestId {
+    RequestId([number; 16])
 }
 
 fn job(number: u8) -> FunctionId {
@@ -211,7 +211,7 @@ proptest! {
         }
         prop_assert_eq!(&JobRegistry::load(&tables).unwrap(), &jobs);
         let shown = view(&tables).unwrap();
-        let mut in_order: Vec<(&ElementId, &JobRun)> = shown.runs.iter().collect();
+        let mut in_order: Vec<(&RequestId, &JobRun)> = shown.runs.iter().collect();
         in_order.sort_by_key(|(_, run)| run.order);
         let runs: Vec<_> = in_order.iter().map(|(id, run)| (id.0[0], run.job.clone(), phase(run))).collect();
         prop_assert_eq!(runs, model.runs.clone());

@@ -2,7 +2,7 @@
 
 use super::{Queue, Txn, index};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
-use crate::state::queue::element::{AttemptEnd, AttemptRecord, Element, ElementId, ElementPhase, PeerRun};
+use crate::state::queue::element::{AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestId, RequestPhase};
 use crate::state::queue::retry::{self, NextAction};
 use crate::state::tables::{Result, StateTable, Tables};
 
@@ -29,14 +29,14 @@ impl Queue {
     pub(super) fn start(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
-        element: &mut Element,
+        id: RequestId,
+        element: &mut QueuedRequest,
         by: PeerRun,
     ) -> Result<()> {
         element.attempts += 1;
         element.tries += 1;
         let lease = self.meta.clock_ms.saturating_add(element.policy.timeout_ms).saturating_add(LEASE_GRACE_MS);
-        self.enter(txn, id, element, ElementPhase::Running { by, started_ms: self.meta.clock_ms }, Some(lease))?;
+        self.enter(txn, id, element, RequestPhase::Running { by, started_ms: self.meta.clock_ms }, Some(lease))?;
         let function = self.function_mut(element.function)?.id.clone();
         txn.effects.push(StateEffect::Assigned(Assignment {
             to: by,
@@ -54,14 +54,14 @@ impl Queue {
     pub(super) fn complete(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
+        id: RequestId,
         attempt: u32,
         end: AttemptEnd,
     ) -> Result<Reply> {
         let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
         let is_reported_by_peer =
             matches!(end, AttemptEnd::Status(_) | AttemptEnd::TimedOut | AttemptEnd::Failed(_) | AttemptEnd::Returned);
-        if !is_reported_by_peer || element.attempts != attempt || !matches!(element.phase, ElementPhase::Running { .. })
+        if !is_reported_by_peer || element.attempts != attempt || !matches!(element.phase, RequestPhase::Running { .. })
         {
             return Ok(Reply::Stale);
         }
@@ -71,15 +71,15 @@ impl Queue {
 
     /// A callback may overtake the end of its own attempt. It may also arrive after the attempt timed out: then success
     /// still cancels the next attempt.
-    pub(super) fn callback(&mut self, txn: &mut Txn<'_, impl Tables>, id: ElementId, succeeded: bool) -> Result<Reply> {
+    pub(super) fn callback(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId, succeeded: bool) -> Result<Reply> {
         let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
         match element.phase {
-            ElementPhase::Running { by, .. } => {
+            RequestPhase::Running { by, .. } => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
                 txn.effects.push(StateEffect::Revoked { element: id, attempt: element.attempts, from: by });
             }
-            ElementPhase::Accepted { .. } => {}
-            ElementPhase::Ready | ElementPhase::Waiting if succeeded => {
+            RequestPhase::Accepted { .. } => {}
+            RequestPhase::Ready | RequestPhase::Waiting if succeeded => {
                 cov_mark::hit!(late_success_spares_an_attempt);
                 let function = element.function;
                 self.function_mut(function)?.totals.succeeded += 1;
@@ -87,7 +87,7 @@ impl Queue {
                 self.remove(txn, id, element)?;
                 return Ok(Reply::Done);
             }
-            ElementPhase::Ready | ElementPhase::Waiting | ElementPhase::Dead { .. } => return Ok(Reply::Stale),
+            RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(Reply::Stale),
         }
         self.end_attempt(
             txn,
@@ -102,14 +102,14 @@ impl Queue {
     pub(super) fn end_attempt(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
-        mut element: Element,
+        id: RequestId,
+        mut element: QueuedRequest,
         end: AttemptEnd,
     ) -> Result<()> {
         let (node, started_ms) = match element.phase {
-            ElementPhase::Running { by, started_ms } => (by.node, started_ms),
-            ElementPhase::Accepted { node, started_ms } => (node, started_ms),
-            ElementPhase::Ready | ElementPhase::Waiting | ElementPhase::Dead { .. } => return Ok(()),
+            RequestPhase::Running { by, started_ms } => (by.node, started_ms),
+            RequestPhase::Accepted { node, started_ms } => (node, started_ms),
+            RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(()),
         };
         self.leave(txn, &mut element)?;
         element.losses += u32::from(end == AttemptEnd::PeerLost);
@@ -135,7 +135,7 @@ impl Queue {
             NextAction::AwaitCallback => {
                 // Not from the start of the attempt, which may have waited for a slot.
                 let deadline = self.meta.clock_ms.saturating_add(element.policy.timeout_ms);
-                self.enter(txn, id, &mut element, ElementPhase::Accepted { node, started_ms }, Some(deadline))?;
+                self.enter(txn, id, &mut element, RequestPhase::Accepted { node, started_ms }, Some(deadline))?;
             }
             NextAction::Retry(delay) => self.enter_later(txn, id, &mut element, delay)?,
             NextAction::Repeat(delay) => {
@@ -150,14 +150,14 @@ impl Queue {
     fn enter_later(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
-        element: &mut Element,
+        id: RequestId,
+        element: &mut QueuedRequest,
         delay_ms: u64,
     ) -> Result<()> {
         if delay_ms == 0 {
-            return self.enter(txn, id, element, ElementPhase::Ready, None);
+            return self.enter(txn, id, element, RequestPhase::Ready, None);
         }
         let due = self.meta.clock_ms.saturating_add(delay_ms);
-        self.enter(txn, id, element, ElementPhase::Waiting, Some(due))
+        self.enter(txn, id, element, RequestPhase::Waiting, Some(due))
     }
 }

@@ -3,7 +3,7 @@
 use super::{Queue, Txn, index};
 use crate::model::function::FunctionId;
 use crate::state::queue::command::{Reply, StateEffect};
-use crate::state::queue::element::{Element, ElementId, ElementPhase};
+use crate::state::queue::element::{QueuedRequest, RequestId, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
 impl Queue {
@@ -11,10 +11,10 @@ impl Queue {
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
-        element: &mut Element,
+        id: RequestId,
+        element: &mut QueuedRequest,
     ) -> Result<()> {
-        let phase = ElementPhase::Dead { since_ms: self.meta.clock_ms, order: self.take_order() };
+        let phase = RequestPhase::Dead { since_ms: self.meta.clock_ms, order: self.take_order() };
         let age = self.meta.limits.dead_age_ms;
         let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
         self.enter(txn, id, element, phase, expiry)?;
@@ -31,7 +31,12 @@ impl Queue {
     }
 
     /// Makes an element that waits for a slot a dead letter.
-    pub(super) fn expire(&mut self, txn: &mut Txn<'_, impl Tables>, id: ElementId, mut element: Element) -> Result<()> {
+    pub(super) fn expire(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        mut element: QueuedRequest,
+    ) -> Result<()> {
         self.leave(txn, &mut element)?;
         self.dead_letter(txn, id, &mut element)
     }
@@ -43,9 +48,9 @@ impl Queue {
         self.functions.get(&function).is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes))
     }
 
-    pub(super) fn replay(&mut self, txn: &mut Txn<'_, impl Tables>, id: ElementId) -> Result<Reply> {
+    pub(super) fn replay(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
         match super::element(txn.tables, id)? {
-            Some(element) if matches!(element.phase, ElementPhase::Dead { .. }) => {
+            Some(element) if matches!(element.phase, RequestPhase::Dead { .. }) => {
                 self.requeue(txn, id, element)?;
                 Ok(Reply::Done)
             }
@@ -57,18 +62,18 @@ impl Queue {
     pub(super) fn requeue(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
-        id: ElementId,
-        mut element: Element,
+        id: RequestId,
+        mut element: QueuedRequest,
     ) -> Result<()> {
         self.leave(txn, &mut element)?;
         (element.tries, element.losses) = (0, 0);
-        self.enter(txn, id, &mut element, ElementPhase::Ready, None)?;
+        self.enter(txn, id, &mut element, RequestPhase::Ready, None)?;
         self.dispatch(txn, element.function)
     }
 
-    pub(super) fn delete(&mut self, txn: &mut Txn<'_, impl Tables>, id: ElementId) -> Result<Reply> {
+    pub(super) fn delete(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
         let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
-        if let ElementPhase::Running { by, .. } = element.phase {
+        if let RequestPhase::Running { by, .. } = element.phase {
             txn.effects.push(StateEffect::Revoked { element: id, attempt: element.attempts, from: by });
         }
         let function = element.function;
@@ -84,7 +89,7 @@ impl Queue {
         function: &FunctionId,
         max: u32,
         table: StateTable,
-        act: impl Fn(&mut Self, &mut Txn<'_, T>, ElementId, Element) -> Result<()>,
+        act: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
     ) -> Result<Reply> {
         let Some(number) = self.number_of(function) else { return Ok(Reply::Changed { count: 0, more: false }) };
         for count in 0..max {

@@ -46,10 +46,10 @@ fn function(name: &str) -> FunctionId {
     FunctionId::new("demo", name)
 }
 
-fn id(number: u8) -> ElementId {
+fn id(number: u8) -> RequestId {
     let mut bytes = [0; 16];
     bytes[15] = number;
-    ElementId(bytes)
+    RequestId(bytes)
 }
 
 fn enqueue(number: u8, name: &str) -> Command {
@@ -209,8 +209,7 @@ fn a_new_process_releases_the_elements_of_its_predecessor() {
 #[test]
 fn rejects_elements_over_each_limit() {
     let mut machine = Machine::default();
-    let limits =
-        ElementLimits { function_elements: 1, function_bytes: 800, total_elements: 2, ..ElementLimits::default() };
+    let limits = QueueQuota { function_elements: 1, function_bytes: 800, total_elements: 2, ..QueueQuota::default() };
     machine.apply(0, Command::Limits(limits));
     assert_eq!(machine.apply(0, enqueue(1, "a")).0, Reply::Done);
     assert_eq!(machine.apply(0, enqueue(2, "a")).0, Reply::Refused(Limit::FunctionElements));
@@ -220,9 +219,9 @@ fn rejects_elements_over_each_limit() {
     assert_eq!(machine.of("a").totals.refused, 1);
     let bytes = machine.queue.totals().1;
     assert_eq!(bytes, 2 * (100 + ELEMENT_OVERHEAD_BYTES));
-    machine.apply(0, Command::Limits(ElementLimits { total_bytes: bytes + 355, ..ElementLimits::default() }));
+    machine.apply(0, Command::Limits(QueueQuota { total_bytes: bytes + 355, ..QueueQuota::default() }));
     assert_eq!(machine.apply(0, enqueue(4, "c")).0, Reply::Refused(Limit::TotalBytes));
-    machine.apply(0, Command::Limits(ElementLimits { function_bytes: 711, ..ElementLimits::default() }));
+    machine.apply(0, Command::Limits(QueueQuota { function_bytes: 711, ..QueueQuota::default() }));
     assert_eq!(machine.apply(0, enqueue(4, "a")).0, Reply::Refused(Limit::FunctionBytes));
 }
 
@@ -230,8 +229,7 @@ fn rejects_elements_over_each_limit() {
 fn deletes_dead_letters_over_their_limits() {
     cov_mark::check!(oldest_dead_letter_makes_room);
     let mut machine = Machine::default();
-    machine
-        .apply(0, Command::Limits(ElementLimits { dead_elements: 2, dead_age_ms: 1000, ..ElementLimits::default() }));
+    machine.apply(0, Command::Limits(QueueQuota { dead_elements: 2, dead_age_ms: 1000, ..QueueQuota::default() }));
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 10));
     for number in 1..=3 {
@@ -306,13 +304,13 @@ fn removes_empty_functions() {
 }
 
 #[test]
-fn reports_dangling_index_rows_as_damage() {
+fn reports_dangling_index_rows_as_corruption() {
     let mut machine = Machine::default();
     machine.tables.put(StateTable::Timers, &pair(1, 1), &id(1).0).unwrap();
     machine.queue.advance(5);
     let error = machine.queue.apply(Command::Due, &mut machine.tables, &mut Vec::new()).unwrap_err();
     let key = "00000000000000010000000000000001";
-    assert_eq!(error.to_string(), format!("table timers is damaged at key {key}: names a missing element"));
+    assert_eq!(error.to_string(), format!("table timers is corrupt at key {key}: names a missing element"));
 }
 
 /// Every index has exactly the rows of the elements' phases, and the counters match.
@@ -321,28 +319,28 @@ fn check_rows(machine: &Machine) {
     let mut functions: BTreeMap<u64, [u64; 7]> = BTreeMap::new();
     let rows: Vec<_> = machine.tables.rows().filter(|(table, ..)| *table == StateTable::Elements).collect();
     for (_, key, value) in &rows {
-        let element = Element::from_row((*value).clone()).unwrap();
+        let element = QueuedRequest::from_row((*value).clone()).unwrap();
         let counts = functions.entry(element.function).or_default();
         let (at, bytes_at) = match element.phase {
-            ElementPhase::Ready => (0, 5),
-            ElementPhase::Running { .. } => (1, 5),
-            ElementPhase::Accepted { .. } => (2, 5),
-            ElementPhase::Waiting => (3, 5),
-            ElementPhase::Dead { .. } => (4, 6),
+            RequestPhase::Ready => (0, 5),
+            RequestPhase::Running { .. } => (1, 5),
+            RequestPhase::Accepted { .. } => (2, 5),
+            RequestPhase::Waiting => (3, 5),
+            RequestPhase::Dead { .. } => (4, 6),
         };
         counts[at] += 1;
         counts[bytes_at] += element.bytes;
         match element.phase {
-            ElementPhase::Ready => {
+            RequestPhase::Ready => {
                 expected.put(StateTable::Ready, &pair(element.function, element.order), key).unwrap()
             }
-            ElementPhase::Running { by, .. } => {
+            RequestPhase::Running { by, .. } => {
                 expected.put(StateTable::Held, &pair(by.node, element.order), key).unwrap()
             }
-            ElementPhase::Dead { order, .. } => {
+            RequestPhase::Dead { order, .. } => {
                 expected.put(StateTable::Dead, &pair(element.function, order), key).unwrap()
             }
-            ElementPhase::Accepted { .. } | ElementPhase::Waiting => {}
+            RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(file) = element.body_file {
             expected.put(StateTable::Bodies, key, &file.to_row()).unwrap();

@@ -1,4 +1,4 @@
-//! The frames of the log's file: records, with their position in the log and a checksum.
+//! The frames of the write-ahead log: records, with their position in the log and a checksum.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The log's file alone, on a disk that can lose and change data.
+//! The write-ahead log alone, on a disk that can lose and change data.
 
 use std::sync::Arc;
 
@@ -40,9 +40,9 @@ fn found(file: &Arc<LogFile>) -> Vec<(u64, u64)> {
     entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect()
 }
 
-fn damage(disk: &PowerDisk, kept: LogLayout) -> Option<u64> {
+fn corruption(disk: &PowerDisk, kept: LogLayout) -> Option<u64> {
     match LogFile::open(Box::new(disk.log()), Some(kept), None) {
-        Err(TableError::DamagedLog { index, .. }) => Some(index),
+        Err(TableError::CorruptLog { index, .. }) => Some(index),
         Err(error) => panic!("{error}"),
         Ok(_) => None,
     }
@@ -170,10 +170,10 @@ fn reports_the_entry_of_any_changed_synced_bit() {
             changed.log().read(at as u64, &mut byte).unwrap();
             changed.log().write(at as u64, &[byte[0] ^ 1 << bit]).unwrap();
             let entry = (at / frame) as u64;
-            assert_eq!(damage(&changed, late.clone()), Some(entry), "{at}.{bit}, and the database knows the end");
+            assert_eq!(corruption(&changed, late.clone()), Some(entry), "{at}.{bit}, and the database knows the end");
             // Otherwise the last frame might be one that was not synced.
             let expected = (entry < 3).then_some(entry);
-            assert_eq!(damage(&changed, early.clone()), expected, "{at}.{bit}, and later frames know it");
+            assert_eq!(corruption(&changed, early.clone()), expected, "{at}.{bit}, and later frames know it");
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{After, Apply, StoreWriter, put_applied, put_membership, raft_table};
 use crate::state::ReplicatedState;
 use crate::state::entry::BatchReply;
 use crate::state::queue::command;
-use crate::state::queue::element::{Element, ElementId};
+use crate::state::queue::element::{QueuedRequest, RequestId};
 use crate::state::queue::plan::{self, next_due_ms};
 use crate::state::tables::{Result, Row, StateTable, TableReader, Tables};
 use crate::store::raft::database::{LogContents, StateTables, put_raft, remove_others, row};
@@ -173,7 +173,7 @@ impl StoreWriter {
         let surplus = (ended.len() + new.len()).saturating_sub(ENDED_KEPT).min(ended.len());
         ended.drain(..surplus);
         let function_of = |number| self.state.queue.function_by_number(number).map(|queue| queue.id.clone());
-        let stored = |(id, element): &(ElementId, Element)| {
+        let stored = |(id, element): &(RequestId, QueuedRequest)| {
             Some(StoredElement { id: *id, function: function_of(element.function)?, element: element.clone() })
         };
         ended.extend(new.iter().filter_map(stored));

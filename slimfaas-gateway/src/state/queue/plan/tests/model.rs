@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{
-    AttemptEnd, Command, ElementId, FunctionId, PeerRun, Policy, Reply, RequestLocation, StateEffect, function, id,
+    AttemptEnd, Command, FunctionId, PeerRun, Policy, Reply, RequestId, RequestLocation, StateEffect, function, id,
 };
-use crate::state::queue::command::{Assignment, ElementLimits, Enqueue, Limit};
+use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
 use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS};
 
@@ -81,7 +81,7 @@ enum Phase {
 
 #[derive(Clone, Debug)]
 struct Item {
-    id: ElementId,
+    id: RequestId,
     function: FunctionId,
     policy: Policy,
     phase: Phase,
@@ -102,7 +102,7 @@ pub(super) struct Model {
     functions: Vec<(FunctionId, u32, bool)>,
     peers: BTreeMap<u64, (u64, bool)>,
     last: u64,
-    limits: ElementLimits,
+    limits: QueueQuota,
     effects: Vec<StateEffect>,
 }
 
@@ -152,12 +152,12 @@ impl Model {
             Step::DeleteDead { function, max } => Command::DeleteDead { function: of(function), max },
             Step::Purge { function, max } => Command::Purge { function: of(function), max },
             Step::Expire { function, max } => Command::Expire { function: of(function), max },
-            Step::Limits { elements, dead, dead_age } => Command::Limits(ElementLimits {
+            Step::Limits { elements, dead, dead_age } => Command::Limits(QueueQuota {
                 function_elements: elements,
                 total_elements: 2 * elements,
                 dead_elements: dead,
                 dead_age_ms: dead_age,
-                ..ElementLimits::default()
+                ..QueueQuota::default()
             }),
             Step::Clock { after } => Command::Clock { now_ms: self.now_ms + after, since_ms: 0 },
         };
@@ -258,7 +258,7 @@ impl Model {
         Reply::Done
     }
 
-    fn find(&self, id: ElementId) -> Option<usize> {
+    fn find(&self, id: RequestId) -> Option<usize> {
         self.items.iter().position(|item| item.id == id)
     }
 
@@ -351,7 +351,7 @@ impl Model {
         }
     }
 
-    fn callback(&mut self, element: ElementId, succeeded: bool) -> Reply {
+    fn callback(&mut self, element: RequestId, succeeded: bool) -> Reply {
         let Some(at) = self.find(element) else { return Reply::Stale };
         match (&self.items[at].phase, succeeded) {
             (Phase::Running(..) | Phase::Accepted(_), _) => {

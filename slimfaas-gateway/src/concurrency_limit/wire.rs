@@ -5,7 +5,7 @@ use crate::state::codec::{record, tagged};
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub(super) enum PlacesRequest {
+    pub(super) enum PermitsRequest {
         /// Lend one place of a function.
         Borrow(BorrowRequest) = 1,
         /// Confirm that places of the asking gateway are not used.
@@ -45,7 +45,7 @@ record! {
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub(super) enum PlacesReply {
+    pub(super) enum PermitsReply {
         /// There is no place to lend, or the gateways disagree on who shares limits.
         Refused = 0,
         /// `pod`: the one whose limit the place is of, if it is of such a limit.

@@ -20,12 +20,12 @@ fn a_flipped_bit_is_found_named_and_repaired() -> Result<()> {
     let leader = scenario.cluster.leader()?;
     let node = (leader + 1) % NODES;
     scenario.kill(node)?;
-    let folder = scenario.cluster.nodes[node].folder.clone();
-    let file = folder.join("store.log");
+    let dir = scenario.cluster.nodes[node].dir.clone();
+    let file = dir.join("store.log");
     let needle = a_stored_request(&scenario)?;
     let places = places(&file, needle.as_bytes())?;
     ensure!(!places.is_empty(), "the node's file does not hold {needle}");
-    let aside = folder.join("store.redb.damaged");
+    let aside = dir.join("store.redb.damaged");
     let mut found = false;
     // A reused slot may hold former log entries, which are never read.
     for place in &places {
@@ -39,11 +39,11 @@ fn a_flipped_bit_is_found_named_and_repaired() -> Result<()> {
         scenario.kill(node)?;
         flip(&file, *place)?;
     }
-    ensure!(found, "flipped a bit at each of {places:?} in turn; no damage was detected");
+    ensure!(found, "flipped a bit at each of {places:?} in turn; no corruption was detected");
     let said = scenario.cluster.nodes[node].output();
     let named = said.lines().find(|line| line.contains("ERROR") && line.contains("damaged"));
-    let named = named.with_context(|| format!("the log does not name the damage: {said}"))?;
-    ensure!(named.contains(&*aside.to_string_lossy()), "the log does not say where the damaged file is: {named}");
+    let named = named.with_context(|| format!("the log does not name the corruption: {said}"))?;
+    ensure!(named.contains(&*aside.to_string_lossy()), "the log does not say where the corrupt file is: {named}");
     line(format_args!("crash/flipped-bit: {}", named.trim()));
     // What it was given by the others is worth something: with one of them gone it makes the majority.
     scenario.kill(leader)?;

@@ -20,7 +20,7 @@ pub(super) const TAG_KEY: &str = "0f0e0d0c0b0a09080706050403020100";
 const READY: Duration = Duration::from_secs(60);
 
 /// Removed, with everything in it, when dropped.
-pub(super) struct Site {
+pub(super) struct Fixture {
     pub(super) cluster: Cluster,
     pub(super) namespace: String,
     /// Of the gateway's Service.
@@ -43,27 +43,27 @@ impl Default for Install<'_> {
     }
 }
 
-impl Site {
+impl Fixture {
     /// `None` after saying why there is no cluster.
     pub(super) fn install(test: &str, install: &Install<'_>) -> Result<Option<Self>> {
         let Some(cluster) = Cluster::for_test(test) else { return Ok(None) };
         let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
         cluster.kubectl(&["create", "namespace", &namespace])?;
         // From here on it is removed whatever happens.
-        let mut site = Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
+        let mut fixture = Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
         if install.agents_cgroup.is_some() {
             let secrets = json!({"salt": SALT, "current": TAG_KEY});
             let name = json!({"name": "slimfaas-identity"});
             let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": name, "stringData": secrets});
-            site.cluster.apply(&site.namespace, &secret.to_string())?;
+            fixture.cluster.apply(&fixture.namespace, &secret.to_string())?;
         }
-        let manifests = site.render(install)?;
-        site.cluster.apply(&site.namespace, &manifests)?;
-        let service = site.get("service", "slimfaas")?;
+        let manifests = fixture.render(install)?;
+        fixture.cluster.apply(&fixture.namespace, &manifests)?;
+        let service = fixture.get("service", "slimfaas")?;
         let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
-        site.address = SocketAddr::new(ip.parse()?, 5000);
-        site.wait_ready("slimfaas", install.replicas)?;
-        Ok(Some(site))
+        fixture.address = SocketAddr::new(ip.parse()?, 5000);
+        fixture.wait_ready("slimfaas", install.replicas)?;
+        Ok(Some(fixture))
     }
 
     /// The manifests of `deploy/` with what the test changes.
@@ -107,8 +107,8 @@ impl Site {
             patches.push(json!({"target": {"kind": "DaemonSet"}, "patch": patch.to_string()}));
         }
         std::fs::write(scratch.path().join("kustomization.yaml"), kustomization.to_string())?;
-        let folder = scratch.path().to_str().context("a folder with an odd name")?;
-        self.cluster.kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", folder])
+        let dir = scratch.path().to_str().context("a directory with an odd name")?;
+        self.cluster.kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", dir])
     }
 
     pub(super) fn apply(&self, yaml: &str) -> Result<()> {
@@ -201,7 +201,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             report::line(format_args!("{}", self.gateway_logs()));
@@ -235,17 +235,17 @@ pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
 /// The same as the agents' pods see it.
 pub(super) fn in_agents(cgroup: &Path) -> Result<String> {
     let path = Path::new("/host/cgroup").join(cgroup.strip_prefix("/sys/fs/cgroup")?);
-    Ok(path.to_str().context("a folder with an odd name")?.to_owned())
+    Ok(path.to_str().context("a directory with an odd name")?.to_owned())
 }
 
 pub(super) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the repository")
 }
 
-/// `path` as seen from `folder`: kustomize takes no absolute paths.
-fn pathdiff(path: &Path, folder: &Path) -> Result<String> {
-    let (path, folder) = (path.canonicalize()?, folder.canonicalize()?);
-    let up = folder.components().count() - 1;
+/// `path` as seen from `dir`: kustomize takes no absolute paths.
+fn pathdiff(path: &Path, dir: &Path) -> Result<String> {
+    let (path, dir) = (path.canonicalize()?, dir.canonicalize()?);
+    let up = dir.components().count() - 1;
     let down = path.strip_prefix("/")?;
-    Ok(Path::new(&"../".repeat(up)).join(down).to_str().context("a folder with an odd name")?.to_owned())
+    Ok(Path::new(&"../".repeat(up)).join(down).to_str().context("a directory with an odd name")?.to_owned())
 }

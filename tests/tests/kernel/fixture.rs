@@ -34,7 +34,7 @@ pub(crate) fn only(current: Key) -> TagKeys {
     TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() }
 }
 
-pub(crate) struct Site {
+pub(crate) struct Fixture {
     object: Vec<u8>,
     unique: String,
     cgroup: PathBuf,
@@ -57,21 +57,21 @@ pub(crate) struct Pod {
 
 /// Runs a test where it can run, and says so where it cannot.
 #[track_caller]
-pub(crate) fn on_site(name: &str, test: impl FnOnce(&Site) -> Result<()>) {
-    match Site::new(name) {
-        Ok(site) => test(&site).unwrap_or_else(|error| panic!("{name}: {error:#}")),
+pub(crate) fn with_fixture(name: &str, test: impl FnOnce(&Fixture) -> Result<()>) {
+    match Fixture::new(name) {
+        Ok(fixture) => test(&fixture).unwrap_or_else(|error| panic!("{name}: {error:#}")),
         Err(reason) => skip_or_fail("kernel", name, format!("{reason:#}")),
     }
 }
 
-impl Site {
+impl Fixture {
     fn new(name: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         ensure!(rustix::process::geteuid().is_root(), "needs root");
         if let Ok(reason) = std::env::var(NO_PROGRAMS) {
             bail!("{reason}");
         }
-        let unset = || format!("{PROGRAMS} names no object of kernel programs: cargo xtask test kernel builds one");
+        let unset = || format!("{PROGRAMS} names no object of eBPF programs: cargo xtask test kernel builds one");
         let object = std::env::var_os(PROGRAMS).with_context(unset)?;
         let object = fs::read(&object).with_context(|| format!("cannot read {}", object.display()))?;
         let facts = Facts::read(Path::new("/"));
@@ -79,10 +79,10 @@ impl Site {
         let unique = format!("sf{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let cgroup = root.join(format!("slimfaas-test-{unique}-{name}"));
         fs::create_dir(&cgroup).with_context(|| format!("cannot create {}", cgroup.display()))?;
-        let site = Self { object, unique, cgroup };
+        let fixture = Self { object, unique, cgroup };
         // Fails on a machine without the tools or without network namespaces.
-        site.network("probe")?.rules("flush ruleset")?;
-        Ok(site)
+        fixture.network("probe")?.rules("flush ruleset")?;
+        Ok(fixture)
     }
 
     /// A network namespace; the name need only be unique in the test.
@@ -108,8 +108,8 @@ impl Site {
     /// A node whose programs are loaded and nothing else.
     pub(crate) fn bare_node(&self, name: &str, pins: Option<Pins>) -> Result<Node> {
         let root = self.cgroup.join(name);
-        for folder in ["system", "pods"] {
-            fs::create_dir_all(root.join(folder))?;
+        for dir in ["system", "pods"] {
+            fs::create_dir_all(root.join(dir))?;
         }
         let kernel = Kernel::load(LoadOptions { object: &self.object, pins, freezing: false })?;
         let mut node = Node { kernel, state: MapContents::default(), guarded: BTreeMap::new(), root: root.clone() };
@@ -122,7 +122,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for Fixture {
     fn drop(&mut self) {
         // Nothing of a test depends on it, and a second panic would hide the first.
         let _left_behind = remove_cgroup(&self.cgroup);
@@ -188,8 +188,8 @@ impl Node {
         let key = GuardKey { cgroup: pod.id, port, reserved_a: 0, reserved_b: 0 };
         let guard = GuardEntry { function: FUNCTION, namespace, flags };
         self.change(|state| _ = state.guards.insert(key, guard))?;
-        let folder = pod.cgroup.parent().context("a pod's cgroup")?;
-        self.guarded.insert(pod.id, folder.to_owned());
+        let dir = pod.cgroup.parent().context("a pod's cgroup")?;
+        self.guarded.insert(pod.id, dir.to_owned());
         Ok(self.kernel.guard(&self.guarded)?)
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the folder match the state: fetches missing bodies, and removes files without an element.
+//! Makes the directory match the state: fetches missing bodies, and removes files without an element.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +14,7 @@ use super::{BodiesShared, add, blocking};
 use crate::clock::{self, Instant};
 use crate::model::peer::Peer;
 use crate::peer::{CallError, CallKind, PeerClient};
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub(super) async fn run(shared: Arc<BodiesShared>) {
 
 async fn measure_room(shared: &BodiesShared) {
     loop {
-        match shared.on_disk(|folder| folder.room()).await {
+        match shared.on_disk(|dir| dir.room()).await {
             Ok(room) => shared.room.store(room, Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "failed to measure the free disk space for request bodies"),
         }
@@ -71,7 +71,7 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
                 false => RETRY_INTERVAL,
             },
             Err(error) => {
-                tracing::warn!(%error, "failed to compare request bodies with stored requests");
+                tracing::warn!(%error, "failed to compare request bodies with queued requests");
                 RECONCILE_INTERVAL
             }
         };
@@ -84,11 +84,11 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
 
 /// Files without an element, and since when.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Orphans(BTreeMap<ElementId, Instant>);
+pub(super) struct Orphans(BTreeMap<RequestId, Instant>);
 
 impl Orphans {
     /// Replaces the files without an element, and returns those that are old enough to be removed.
-    pub(super) fn update(&mut self, files: impl IntoIterator<Item = ElementId>, now: Instant) -> Vec<ElementId> {
+    pub(super) fn update(&mut self, files: impl IntoIterator<Item = RequestId>, now: Instant) -> Vec<RequestId> {
         let former = std::mem::take(&mut self.0);
         self.0 = files.into_iter().map(|id| (id, former.get(&id).copied().unwrap_or(now))).collect();
         let old = self.0.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= ORPHAN_AGE);
@@ -96,17 +96,17 @@ impl Orphans {
     }
 }
 
-/// Differences between the state and the folder.
+/// Differences between the state and the directory.
 #[derive(Default)]
 struct Differences {
-    /// Named by elements, and not in the folder.
-    missing: Vec<(ElementId, BodyFile)>,
-    /// In the folder, and not named by elements.
-    orphans: BTreeSet<ElementId>,
+    /// Named by elements, and not in the directory.
+    missing: Vec<(RequestId, BodyFile)>,
+    /// In the directory, and not named by elements.
+    orphans: BTreeSet<RequestId>,
 }
 
 /// Removes old orphans, and returns the missing bodies.
-async fn compare(shared: &Arc<BodiesShared>, orphans: &mut Orphans) -> io::Result<Vec<(ElementId, BodyFile)>> {
+async fn compare(shared: &Arc<BodiesShared>, orphans: &mut Orphans) -> io::Result<Vec<(RequestId, BodyFile)>> {
     let of = Arc::clone(shared);
     let found = blocking(move || of.differences()).await?;
     let old = orphans.update(found.orphans, clock::now());
@@ -121,10 +121,10 @@ impl BodiesShared {
     fn differences(&self) -> io::Result<Differences> {
         // The files first: a body that arrives meanwhile is only looked for again, and one that is removed is not
         // missing.
-        let (files, damaged) = (self.folder.list()?, self.folder.list_damaged()?);
+        let (files, corrupt) = (self.dir.list()?, self.dir.list_corrupt()?);
         let mut found =
-            Differences { missing: Vec::new(), orphans: files.keys().chain(damaged.keys()).copied().collect() };
-        let mut from = ElementId([0; 16]);
+            Differences { missing: Vec::new(), orphans: files.keys().chain(corrupt.keys()).copied().collect() };
+        let mut from = RequestId([0; 16]);
         loop {
             let page = self.store.bodies(from, PAGE).map_err(io::Error::other)?;
             for (id, file) in &page {
@@ -134,7 +134,7 @@ impl BodiesShared {
                 }
             }
             match page.last().and_then(|(last, _)| u128::from_be_bytes(last.0).checked_add(1)) {
-                Some(next) if page.len() == PAGE => from = ElementId(next.to_be_bytes()),
+                Some(next) if page.len() == PAGE => from = RequestId(next.to_be_bytes()),
                 _ => return Ok(found),
             }
         }
@@ -142,13 +142,13 @@ impl BodiesShared {
 }
 
 /// Removes files without an element, once the state includes everything that was acknowledged.
-pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<ElementId>) {
+pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     if shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_err() {
         return;
     }
     for id in old {
         if shared.store.body(id).is_ok_and(|body| body.is_none()) {
-            tracing::info!(element = %id, "removing a request body without a stored request");
+            tracing::info!(element = %id, "removing a request body without a queued request");
             add(&shared.stats.swept);
             shared.release(id).await;
         }
@@ -169,19 +169,19 @@ pub(super) async fn fetch_all(shared: &Arc<BodiesShared>) {
                     return;
                 }
             }
-            Err(error) => tracing::warn!(%error, "failed to compare request bodies with stored requests; will retry"),
+            Err(error) => tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(ElementId, BodyFile)>> {
+async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(RequestId, BodyFile)>> {
     let of = Arc::clone(shared);
     Ok(blocking(move || of.differences()).await?.missing)
 }
 
 /// Fetches missing bodies, and returns why some could not be fetched.
-async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(ElementId, BodyFile)>) -> Vec<Missing> {
+async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>) -> Vec<Missing> {
     let total = missing.len();
     let fetches = missing.into_iter().map(|(id, file)| async move {
         // The element may be done by now.
@@ -194,9 +194,9 @@ async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(ElementId, BodyFile)>)
         futures::stream::iter(fetches).buffer_unordered(FETCHES).filter_map(std::future::ready).collect().await;
     shared.stats.missing.store(failures.len() as u64, Ordering::Relaxed);
     if let Some(failure) = failures.first() {
-        tracing::warn!(missing = failures.len(), %failure, "failed to fetch bodies of stored requests; will retry");
+        tracing::warn!(missing = failures.len(), %failure, "failed to fetch bodies of queued requests; will retry");
     } else if total > 0 {
-        tracing::info!(fetched = total, "fetched all missing bodies of stored requests");
+        tracing::info!(fetched = total, "fetched all missing bodies of queued requests");
     }
     failures
 }
@@ -214,7 +214,7 @@ pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
 /// Waits until all peers that are up have all bodies, which they can fetch from this node.
 pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
     let Some(client) = &shared.client else { return };
-    while shared.folder.totals().0 > 0 {
+    while shared.dir.totals().0 > 0 {
         let others = shared.others();
         let asked = others.iter().map(|peer| lacks(client, peer));
         if !futures::future::join_all(asked).await.contains(&true) {
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn files_are_removed_after_a_quarter_of_an_hour_without_an_element() {
-        let id = |number: u8| ElementId([number; 16]);
+        let id = |number: u8| RequestId([number; 16]);
         let (mut orphans, start) = (Orphans::default(), clock::now());
         let minutes = |minutes: u64| start + Duration::from_secs(60 * minutes);
         assert_eq!(orphans.update([id(1), id(2)], start), []);

@@ -1,4 +1,4 @@
-//! Lost and damaged files.
+//! Lost and corrupt files.
 
 use super::cluster::{Cluster, content, id, until};
 use crate::bodies::Missing;
@@ -19,7 +19,7 @@ async fn fetches_lost_bodies_from_peers() {
         cluster.until_files(name, &[id(1).to_string()]).await;
         std::fs::remove_file(cluster.path(name, id(1))).unwrap();
     }
-    // For a delivery, and by the upkeep.
+    // For a delivery, and by the maintenance.
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     cluster.repair("c");
     cluster.until_files("c", &[id(1).to_string()]).await;
@@ -27,7 +27,7 @@ async fn fetches_lost_bodies_from_peers() {
 }
 
 #[tokio::test]
-async fn a_node_with_an_empty_folder_fetches_all_bodies() {
+async fn a_node_with_an_empty_dir_fetches_all_bodies() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let ids: Vec<_> = (1..=5).map(id).collect();
     for (number, id) in (1..).zip(&ids) {
@@ -56,11 +56,11 @@ async fn detects_and_repairs_one_flipped_bit() {
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     assert_eq!(cluster.files("b"), [id(1).to_string(), format!("{}.damaged", id(1))]);
     let state = cluster.bodies("b").state();
-    assert_eq!((state.damaged, state.repaired), (1, 1));
+    assert_eq!((state.corrupt, state.repaired), (1, 1));
 }
 
 #[tokio::test]
-async fn rejects_a_damaged_copy_and_has_its_owner_repair_it() {
+async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
     let cluster = Cluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     for name in ["b", "c"] {
@@ -70,9 +70,9 @@ async fn rejects_a_damaged_copy_and_has_its_owner_repair_it() {
     flip_a_bit(&cluster, "b");
     std::fs::remove_file(cluster.path("c", id(1))).unwrap();
     assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
-    assert_eq!((cluster.bodies("c").state().damaged, cluster.bodies("b").state().damaged), (1, 1));
+    assert_eq!((cluster.bodies("c").state().corrupt, cluster.bodies("b").state().corrupt), (1, 1));
     let repaired = || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
-    until("the damaged copy is replaced", repaired).await;
+    until("the corrupt copy is replaced", repaired).await;
 }
 
 #[tokio::test]

@@ -8,9 +8,9 @@ use rand::{Rng, SeedableRng};
 
 /// Shared by all parts of the simulation. They run on one thread, so the order of calls follows from the seed too.
 #[derive(Clone, Debug)]
-pub struct Dice(Arc<Mutex<StdRng>>);
+pub struct SharedRng(Arc<Mutex<StdRng>>);
 
-impl Dice {
+impl SharedRng {
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(StdRng::seed_from_u64(seed))))
     }

@@ -1,4 +1,4 @@
-//! Reports rights that the gateway's service account lacks, once each, with the rule that its Role needs.
+//! Reports permissions that the gateway's service account lacks, once each, with the rule that its Role needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use crate::clock::{self, Instant};
 /// than any retry delay.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
-/// The reported rights, and when they were last refused.
+/// The reported permissions, and when they were last refused.
 #[derive(Clone, Default)]
-pub(super) struct MissingRights(Arc<Mutex<BTreeMap<MissingRight, Instant>>>);
+pub(super) struct MissingPermissions(Arc<Mutex<BTreeMap<MissingRight, Instant>>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct MissingRight {
@@ -25,7 +25,7 @@ struct MissingRight {
     rule: String,
 }
 
-impl MissingRights {
+impl MissingPermissions {
     /// Whether `error` is caused by a missing right. If so, it has been reported.
     pub(super) fn explain(&self, error: &kube::Error) -> bool {
         matches!(error, kube::Error::Api(status) if self.explain_status(status))
@@ -119,16 +119,16 @@ mod tests {
 
     #[test]
     fn reports_a_missing_right_once_until_it_was_granted() {
-        let rights = MissingRights::default();
+        let permissions = MissingPermissions::default();
         let right = |rule: &str| MissingRight { namespace: "demo".to_owned(), rule: rule.to_owned() };
         let start = clock::now();
-        assert!(rights.is_news(&right("a"), start));
-        assert!(rights.is_news(&right("b"), start));
+        assert!(permissions.is_news(&right("a"), start));
+        assert!(permissions.is_news(&right("b"), start));
         let mut now = start;
         for _ in 0..20 {
             now += Duration::from_secs(30);
-            assert!(!rights.is_news(&right("a"), now));
+            assert!(!permissions.is_news(&right("a"), now));
         }
-        assert!(rights.is_news(&right("b"), now));
+        assert!(permissions.is_news(&right("b"), now));
     }
 }

@@ -28,7 +28,7 @@ pub struct PodCgroup {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Knowledge {
+pub struct ObservedState {
     pods: BTreeMap<Arc<str>, Identity>,
     /// The API server has listed all pods of the node.
     listed: bool,
@@ -37,7 +37,7 @@ pub struct Knowledge {
     keys: TagKeys,
 }
 
-impl Knowledge {
+impl ObservedState {
     pub fn put_pod(&mut self, uid: Arc<str>, identity: Identity) {
         self.pods.insert(uid, identity);
     }
@@ -186,56 +186,56 @@ mod tests {
             keys: keys(1),
             ..MapContents::default()
         };
-        let mut knowledge = Knowledge::default();
-        knowledge.set_found(found(&[("a", 10)]));
+        let mut observed = ObservedState::default();
+        observed.set_found(found(&[("a", 10)]));
         // The pod with cgroup 11 ended while no agent was running.
         let mut expected = held.clone();
         expected.cgroups.remove(&11);
         expected.guards.remove(&key(11));
-        assert_eq!(knowledge.desired(&held), expected);
+        assert_eq!(observed.desired(&held), expected);
         assert_eq!(
-            knowledge.pending(),
+            observed.pending(),
             ["the node's pods from the API server", "the policy from a gateway", "the tag keys"]
         );
         // Once all pods are listed, unknown ones have no identity.
-        knowledge.set_listed();
-        assert_eq!(knowledge.desired(&held).cgroups, [(1, Identity::NODE), (2, Identity::NONE)].into());
+        observed.set_listed();
+        assert_eq!(observed.desired(&held).cgroups, [(1, Identity::NODE), (2, Identity::NONE)].into());
     }
 
     #[test]
     fn pod_gets_its_identity_and_guards_with_its_cgroup() {
-        let mut knowledge = Knowledge::default();
-        knowledge.set_listed();
-        knowledge.set_policy(policy());
-        assert!(knowledge.set_keys(keys(1)));
-        knowledge.put_pod("a".into(), ORDERS);
+        let mut observed = ObservedState::default();
+        observed.set_listed();
+        observed.set_policy(policy());
+        assert!(observed.set_keys(keys(1)));
+        observed.put_pod("a".into(), ORDERS);
         // Until the parents of pods are known, no process has the node's identity.
-        assert_eq!(knowledge.desired(&MapContents::default()).cgroups, BTreeMap::new());
-        knowledge.set_found(found(&[]));
-        assert_eq!(knowledge.awaited(), 1);
-        assert!(knowledge.desired(&MapContents::default()).guards.is_empty());
-        knowledge.set_found(found(&[("a", 10), ("unknown", 12)]));
-        assert_eq!(knowledge.awaited(), 0);
-        assert!(knowledge.pending().is_empty());
-        let desired = knowledge.desired(&MapContents::default());
+        assert_eq!(observed.desired(&MapContents::default()).cgroups, BTreeMap::new());
+        observed.set_found(found(&[]));
+        assert_eq!(observed.awaited(), 1);
+        assert!(observed.desired(&MapContents::default()).guards.is_empty());
+        observed.set_found(found(&[("a", 10), ("unknown", 12)]));
+        assert_eq!(observed.awaited(), 0);
+        assert!(observed.pending().is_empty());
+        let desired = observed.desired(&MapContents::default());
         assert_eq!(desired.cgroups, [(1, Identity::NODE), (2, Identity::NONE), (10, ORDERS)].into());
         let key = GuardKey { cgroup: 10, port: 8080, reserved_a: 0, reserved_b: 0 };
         let guard = GuardEntry { function: ORDERS, namespace: NamespaceId(7), flags: GuardFlags(0) };
         assert_eq!(desired.guards, [(key, guard)].into());
-        assert_eq!(knowledge.guarded(&desired), [(10, "pods/a".into())].into());
+        assert_eq!(observed.guarded(&desired), [(10, "pods/a".into())].into());
         assert_eq!(desired.known, policy().known);
-        knowledge.remove_pod("a");
-        let desired = knowledge.desired(&desired);
+        observed.remove_pod("a");
+        let desired = observed.desired(&desired);
         assert_eq!(desired.cgroups, [(1, Identity::NODE), (2, Identity::NONE)].into());
         assert!(desired.guards.is_empty());
     }
 
     #[test]
     fn each_change_of_keys_gets_a_new_generation() {
-        let mut knowledge = Knowledge::default();
-        assert!(knowledge.set_keys(keys(1)));
-        assert!(!knowledge.set_keys(keys(1)));
-        assert!(knowledge.set_keys(keys(2)));
-        assert_eq!(knowledge.desired(&MapContents::default()).keys, TagKeys { generation: 2, ..keys(2) });
+        let mut observed = ObservedState::default();
+        assert!(observed.set_keys(keys(1)));
+        assert!(!observed.set_keys(keys(1)));
+        assert!(observed.set_keys(keys(2)));
+        assert_eq!(observed.desired(&MapContents::default()).keys, TagKeys { generation: 2, ..keys(2) });
     }
 }

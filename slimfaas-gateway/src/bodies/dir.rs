@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::digest::{Context, SHA256};
 
-use crate::state::queue::element::ElementId;
+use crate::state::queue::element::RequestId;
 use crate::state::queue::request::BodyFile;
 use crate::store::private;
 
@@ -27,9 +27,9 @@ const READ_BYTES: usize = 256 << 10;
 
 const PART: &str = "part";
 const FETCH: &str = "fetch";
-const DAMAGED: &str = "damaged";
+const CORRUPT: &str = "damaged";
 
-pub(super) struct Folder {
+pub(super) struct Directory {
     path: PathBuf,
     /// Bytes of the disk that bodies leave free, for example for the log.
     reserve: u64,
@@ -52,15 +52,15 @@ pub(super) enum FileCheck {
     /// The file, at its beginning.
     Intact(File),
     Absent,
-    Damaged,
+    Corrupt,
 }
 
-impl Folder {
-    /// Opens or creates the folder, and removes incomplete files of a former process.
+impl Directory {
+    /// Opens or creates the directory, and removes incomplete files of a former process.
     pub(super) fn open(path: PathBuf, reserve: u64) -> io::Result<Self> {
-        private::create_folder(&path)?;
+        private::create_dir(&path)?;
         if let Some(parent) = path.parent() {
-            private::sync_folder(parent)?;
+            private::sync_dir(parent)?;
         }
         for entry in std::fs::read_dir(&path)? {
             let name = PathBuf::from(entry?.file_name());
@@ -70,11 +70,11 @@ impl Folder {
                 private::restrict(&path.join(name))?;
             }
         }
-        let folder = Self { path, reserve, files: AtomicU64::new(0), bytes: AtomicU64::new(0) };
-        for bytes in folder.list()?.into_values() {
-            folder.count(bytes);
+        let dir = Self { path, reserve, files: AtomicU64::new(0), bytes: AtomicU64::new(0) };
+        for bytes in dir.list()?.into_values() {
+            dir.count(bytes);
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// The number of complete bodies, and their bytes.
@@ -89,16 +89,16 @@ impl Folder {
     }
 
     /// Complete bodies with their sizes.
-    pub(super) fn list(&self) -> io::Result<BTreeMap<ElementId, u64>> {
-        self.each(|name| name.to_str().and_then(ElementId::parse))
+    pub(super) fn list(&self) -> io::Result<BTreeMap<RequestId, u64>> {
+        self.each(|name| name.to_str().and_then(RequestId::parse))
     }
 
-    /// Damaged files that were set aside, with their sizes.
-    pub(super) fn list_damaged(&self) -> io::Result<BTreeMap<ElementId, u64>> {
-        self.each(|name| name.to_str()?.strip_suffix(DAMAGED)?.strip_suffix('.').and_then(ElementId::parse))
+    /// Corrupt files that were set aside, with their sizes.
+    pub(super) fn list_corrupt(&self) -> io::Result<BTreeMap<RequestId, u64>> {
+        self.each(|name| name.to_str()?.strip_suffix(CORRUPT)?.strip_suffix('.').and_then(RequestId::parse))
     }
 
-    fn each(&self, id: impl Fn(&OsStr) -> Option<ElementId>) -> io::Result<BTreeMap<ElementId, u64>> {
+    fn each(&self, id: impl Fn(&OsStr) -> Option<RequestId>) -> io::Result<BTreeMap<RequestId, u64>> {
         let mut found = BTreeMap::new();
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
@@ -109,20 +109,20 @@ impl Folder {
         Ok(found)
     }
 
-    pub(super) fn has(&self, id: ElementId, file: BodyFile) -> io::Result<bool> {
+    pub(super) fn has(&self, id: RequestId, file: BodyFile) -> io::Result<bool> {
         Ok(private::if_exists(std::fs::metadata(self.whole(id)))?.is_some_and(|metadata| metadata.len() == file.bytes))
     }
 
     /// Reads the whole file and compares its digest.
-    pub(super) fn verify(&self, id: ElementId, expected: BodyFile) -> io::Result<FileCheck> {
+    pub(super) fn verify(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
         let Some(mut file) = private::if_exists(File::open(self.whole(id)))? else { return Ok(FileCheck::Absent) };
         let (mut hash, mut bytes, mut buffer) = (Context::new(&SHA256), 0_u64, vec![0; READ_BYTES]);
         loop {
             let read = match file.read(&mut buffer) {
                 Ok(read) => read,
-                // Disks and file systems with checksums report damage like this.
+                // Disks and file systems with checksums report corruption like this.
                 Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => {
-                    return Ok(FileCheck::Damaged);
+                    return Ok(FileCheck::Corrupt);
                 }
                 Err(error) => return Err(error),
             };
@@ -133,16 +133,16 @@ impl Folder {
             bytes += read as u64;
         }
         if bytes != expected.bytes || hash.finish().as_ref() != expected.digest {
-            return Ok(FileCheck::Damaged);
+            return Ok(FileCheck::Corrupt);
         }
         file.rewind()?;
         Ok(FileCheck::Intact(file))
     }
 
-    /// Renames a damaged file. It is kept until its element is done, as it may be the only copy.
-    pub(super) fn set_aside(&self, id: ElementId) -> io::Result<()> {
+    /// Renames a corrupt file. It is kept until its element is done, as it may be the only copy.
+    pub(super) fn set_aside(&self, id: RequestId) -> io::Result<()> {
         let moved = std::fs::metadata(self.whole(id)).and_then(|metadata| {
-            std::fs::rename(self.whole(id), self.named(id, DAMAGED))?;
+            std::fs::rename(self.whole(id), self.named(id, CORRUPT))?;
             Ok(metadata.len())
         });
         // Another task may have done it already.
@@ -153,7 +153,7 @@ impl Folder {
     }
 
     /// Up to `max` bytes from `offset` on; `None`: there is no such file.
-    pub(super) fn read(&self, id: ElementId, offset: u64, max: usize) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn read(&self, id: RequestId, offset: u64, max: usize) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = private::if_exists(File::open(self.whole(id)))? else { return Ok(None) };
         let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; left.min(max)];
@@ -162,8 +162,8 @@ impl Folder {
     }
 
     /// Removes a body, if it is there.
-    pub(super) fn remove(&self, id: ElementId) -> io::Result<()> {
-        private::if_exists(std::fs::remove_file(self.named(id, DAMAGED)))?;
+    pub(super) fn remove(&self, id: RequestId) -> io::Result<()> {
+        private::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
         let path = self.whole(id);
         let removed = std::fs::metadata(&path).and_then(|metadata| {
             std::fs::remove_file(&path)?;
@@ -175,11 +175,11 @@ impl Folder {
         Ok(())
     }
 
-    fn whole(&self, id: ElementId) -> PathBuf {
+    fn whole(&self, id: RequestId) -> PathBuf {
         self.path.join(id.to_string())
     }
 
-    fn named(&self, id: ElementId, suffix: &str) -> PathBuf {
+    fn named(&self, id: RequestId, suffix: &str) -> PathBuf {
         self.path.join(format!("{id}.{suffix}"))
     }
 
@@ -208,8 +208,8 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 
 /// An incomplete body. Its file is removed if it is dropped before `finish`.
 pub(super) struct PartialBody {
-    folder: Arc<Folder>,
-    id: ElementId,
+    dir: Arc<Directory>,
+    id: RequestId,
     path: PathBuf,
     file: File,
     hash: Context,
@@ -220,12 +220,12 @@ pub(super) struct PartialBody {
 
 impl PartialBody {
     /// `expected`: the length of the body, as far as it is known.
-    pub(super) fn create(folder: &Arc<Folder>, id: ElementId, coming: Transfer, expected: u64) -> io::Result<Self> {
-        folder.check_room(expected)?;
-        let path = folder.named(id, if coming == Transfer::Pushed { PART } else { FETCH });
+    pub(super) fn create(dir: &Arc<Directory>, id: RequestId, coming: Transfer, expected: u64) -> io::Result<Self> {
+        dir.check_room(expected)?;
+        let path = dir.named(id, if coming == Transfer::Pushed { PART } else { FETCH });
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(Self {
-            folder: Arc::clone(folder),
+            dir: Arc::clone(dir),
             id,
             path,
             file,
@@ -246,7 +246,7 @@ impl PartialBody {
         self.written += bytes.len() as u64;
         self.unsynced += bytes.len() as u64;
         if self.unsynced >= SYNC_EVERY {
-            self.folder.check_room(0)?;
+            self.dir.check_room(0)?;
             self.file.sync_data()?;
             self.unsynced = 0;
         }
@@ -264,16 +264,16 @@ impl PartialBody {
     pub(super) fn finish(mut self) -> io::Result<BodyFile> {
         let content = self.content();
         self.file.sync_all()?;
-        let path = self.folder.whole(self.id);
+        let path = self.dir.whole(self.id);
         // The body may have arrived another way meanwhile.
         let former = std::fs::metadata(&path).map(|metadata| metadata.len());
         std::fs::rename(&self.path, &path)?;
         self.is_finished = true;
         if let Ok(bytes) = former {
-            self.folder.discount(bytes);
+            self.dir.discount(bytes);
         }
-        self.folder.count(content.bytes);
-        private::sync_folder(&self.folder.path)?;
+        self.dir.count(content.bytes);
+        private::sync_dir(&self.dir.path)?;
         Ok(content)
     }
 }
@@ -293,14 +293,14 @@ impl Drop for PartialBody {
 mod tests {
     use super::*;
 
-    fn id(number: u8) -> ElementId {
-        ElementId([number; 16])
+    fn id(number: u8) -> RequestId {
+        RequestId([number; 16])
     }
 
-    fn folder(reserve: u64) -> (tempfile::TempDir, Arc<Folder>) {
+    fn dir(reserve: u64) -> (tempfile::TempDir, Arc<Directory>) {
         let scratch = tempfile::tempdir().unwrap();
-        let folder = Folder::open(scratch.path().join("bodies"), reserve).unwrap();
-        (scratch, Arc::new(folder))
+        let dir = Directory::open(scratch.path().join("bodies"), reserve).unwrap();
+        (scratch, Arc::new(dir))
     }
 
     fn names(scratch: &tempfile::TempDir) -> Vec<String> {
@@ -310,76 +310,76 @@ mod tests {
         names
     }
 
-    fn put(folder: &Arc<Folder>, id: ElementId, bytes: &[u8]) -> BodyFile {
-        let mut part = PartialBody::create(folder, id, Transfer::Pushed, bytes.len() as u64).unwrap();
+    fn put(dir: &Arc<Directory>, id: RequestId, bytes: &[u8]) -> BodyFile {
+        let mut part = PartialBody::create(dir, id, Transfer::Pushed, bytes.len() as u64).unwrap();
         part.append(bytes).unwrap();
         part.finish().unwrap()
     }
 
     #[test]
     fn a_complete_file_gets_its_elements_name() {
-        let (scratch, folder) = folder(0);
-        let mut part = PartialBody::create(&folder, id(1), Transfer::Pushed, 0).unwrap();
+        let (scratch, dir) = dir(0);
+        let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap();
         part.append(b"ab").unwrap();
         part.append(b"c").unwrap();
         assert_eq!((part.written(), names(&scratch)), (3, vec![format!("{}.part", id(1))]));
         let file = part.finish().unwrap();
         // The digest is that of `sha256sum`.
         assert_eq!((file.bytes, &file.digest[..4]), (3, &[0xba, 0x78, 0x16, 0xbf][..]));
-        assert_eq!((names(&scratch), folder.totals()), (vec![id(1).to_string()], (1, 3)));
-        assert!(folder.has(id(1), file).unwrap());
-        assert!(!folder.has(id(1), BodyFile { bytes: 4, ..file }).unwrap());
-        assert_eq!(folder.list().unwrap(), [(id(1), 3)].into());
-        assert_eq!(folder.read(id(1), 1, 9).unwrap().unwrap(), b"bc");
-        assert_eq!(folder.read(id(1), 9, 9).unwrap().unwrap(), b"");
-        assert_eq!(folder.read(id(2), 0, 9).unwrap(), None);
-        let FileCheck::Intact(mut verified) = folder.verify(id(1), file).unwrap() else { panic!("it is intact") };
+        assert_eq!((names(&scratch), dir.totals()), (vec![id(1).to_string()], (1, 3)));
+        assert!(dir.has(id(1), file).unwrap());
+        assert!(!dir.has(id(1), BodyFile { bytes: 4, ..file }).unwrap());
+        assert_eq!(dir.list().unwrap(), [(id(1), 3)].into());
+        assert_eq!(dir.read(id(1), 1, 9).unwrap().unwrap(), b"bc");
+        assert_eq!(dir.read(id(1), 9, 9).unwrap().unwrap(), b"");
+        assert_eq!(dir.read(id(2), 0, 9).unwrap(), None);
+        let FileCheck::Intact(mut verified) = dir.verify(id(1), file).unwrap() else { panic!("it is intact") };
         let mut text = String::new();
         verified.read_to_string(&mut text).unwrap();
         assert_eq!(text, "abc");
-        folder.remove(id(1)).unwrap();
-        folder.remove(id(1)).unwrap();
-        assert_eq!((names(&scratch), folder.totals()), (Vec::new(), (0, 0)));
+        dir.remove(id(1)).unwrap();
+        dir.remove(id(1)).unwrap();
+        assert_eq!((names(&scratch), dir.totals()), (Vec::new(), (0, 0)));
     }
 
     #[test]
     fn removes_incomplete_files() {
-        let (scratch, folder) = folder(0);
-        drop(PartialBody::create(&folder, id(1), Transfer::Pushed, 0).unwrap());
+        let (scratch, dir) = dir(0);
+        drop(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
         assert_eq!(names(&scratch), [""; 0]);
         // Also those of a killed process, at the next start.
-        let whole = put(&folder, id(2), b"whole");
-        std::mem::forget(PartialBody::create(&folder, id(1), Transfer::Pushed, 0).unwrap());
-        std::mem::forget(PartialBody::create(&folder, id(1), Transfer::Fetched, 0).unwrap());
-        let folder = Folder::open(scratch.path().join("bodies"), 0).unwrap();
-        assert_eq!((names(&scratch), folder.totals()), (vec![id(2).to_string()], (1, 5)));
-        assert!(folder.has(id(2), whole).unwrap());
+        let whole = put(&dir, id(2), b"whole");
+        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
+        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched, 0).unwrap());
+        let dir = Directory::open(scratch.path().join("bodies"), 0).unwrap();
+        assert_eq!((names(&scratch), dir.totals()), (vec![id(2).to_string()], (1, 5)));
+        assert!(dir.has(id(2), whole).unwrap());
     }
 
     #[test]
     fn detects_a_flipped_bit_and_sets_the_file_aside() {
-        let (scratch, folder) = folder(0);
-        let file = put(&folder, id(1), &[7; 1000]);
+        let (scratch, dir) = dir(0);
+        let file = put(&dir, id(1), &[7; 1000]);
         let path = scratch.path().join("bodies").join(id(1).to_string());
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[999] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        assert!(matches!(folder.verify(id(1), file).unwrap(), FileCheck::Damaged));
+        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Corrupt));
         std::fs::write(&path, &bytes[..999]).unwrap();
-        assert!(matches!(folder.verify(id(1), file).unwrap(), FileCheck::Damaged));
-        folder.set_aside(id(1)).unwrap();
+        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Corrupt));
+        dir.set_aside(id(1)).unwrap();
         assert_eq!(names(&scratch), [format!("{}.damaged", id(1))]);
-        assert_eq!((folder.list().unwrap().len(), folder.list_damaged().unwrap()), (0, [(id(1), 999)].into()));
-        assert!(matches!(folder.verify(id(1), file).unwrap(), FileCheck::Absent));
-        folder.remove(id(1)).unwrap();
+        assert_eq!((dir.list().unwrap().len(), dir.list_corrupt().unwrap()), (0, [(id(1), 999)].into()));
+        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Absent));
+        dir.remove(id(1)).unwrap();
         assert_eq!(names(&scratch), [""; 0]);
     }
 
     #[test]
     fn leaves_the_reserve_of_the_disk_free() {
-        let (scratch, folder) = folder(u64::MAX);
-        let refused = PartialBody::create(&folder, id(1), Transfer::Pushed, 0).err().unwrap();
+        let (scratch, dir) = dir(u64::MAX);
+        let refused = PartialBody::create(&dir, id(1), Transfer::Pushed, 0).err().unwrap();
         assert!(is_full(&refused), "{refused}");
-        assert_eq!((folder.room().unwrap(), names(&scratch)), (0, Vec::new()));
+        assert_eq!((dir.room().unwrap(), names(&scratch)), (0, Vec::new()));
     }
 }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::wire::{BorrowRequest, PlacesReply, PlacesRequest, ReturnRequest};
+use self::wire::{BorrowRequest, PermitsReply, PermitsRequest, ReturnRequest};
 use crate::clock::{self, Instant};
 use crate::drain;
 use crate::model::backoff::Backoff;
@@ -87,7 +87,7 @@ impl Exchanges for PeerPort {
     fn ask<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> Asked<'a> {
         let address = self.membership.borrow().iter().find(|peer| *peer.name == *gateway).map(|peer| peer.address);
         match address.filter(|address| *address != NOWHERE) {
-            Some(address) => Box::pin(self.client.call(address, CallKind::Places, request, clock::now() + timeout)),
+            Some(address) => Box::pin(self.client.call(address, CallKind::Permits, request, clock::now() + timeout)),
             None => {
                 let why = NotDone::Unreachable("its address is unknown".into());
                 Box::pin(std::future::ready(Err(CallError::NotDone(why))))
@@ -96,7 +96,7 @@ impl Exchanges for PeerPort {
     }
 }
 
-pub struct Lending(Arc<Lender>);
+pub struct ConcurrencyLimiter(Arc<Lender>);
 
 struct Lender {
     own: Arc<str>,
@@ -130,7 +130,7 @@ struct Asking {
     valid: oneshot::Sender<()>,
 }
 
-impl Lending {
+impl ConcurrencyLimiter {
     /// No call of a function with limits begins until it runs: former processes of this gateway may have lent all places.
     pub fn new(table: Arc<Table>, own: &Arc<str>, peers: impl Exchanges) -> Self {
         table.share_limits(Gateways::new(own, []));
@@ -149,7 +149,7 @@ impl Lending {
         Self(Arc::new(lender))
     }
 
-    /// Answers [`CallKind::Places`].
+    /// Answers [`CallKind::Permits`].
     pub fn service(&self) -> Arc<dyn PeerService> {
         Arc::<Lender>::clone(&self.0)
     }
@@ -220,7 +220,7 @@ impl Lender {
     async fn check(&self, gateways: &Gateways, names: impl Iterator<Item = &Arc<str>>) {
         let (functions, unanswered) = Default::default();
         let nothing = ReturnRequest { gateways: list(gateways), functions, unanswered, waits: false };
-        let nothing = &PlacesRequest::Return(nothing);
+        let nothing = &PermitsRequest::Return(nothing);
         join_all(names.map(|name| self.ask(name, nothing, ANSWER_TIMEOUT))).await;
     }
 
@@ -300,7 +300,7 @@ impl Lender {
                 continue;
             };
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-            let request = PlacesRequest::Borrow(BorrowRequest {
+            let request = PermitsRequest::Borrow(BorrowRequest {
                 gateways: list(gateways),
                 number,
                 function: id.clone(),
@@ -317,7 +317,7 @@ impl Lender {
                 reply = self.ask(peer, &request, PATIENCE) => reply,
                 _ = void => continue,
             };
-            if let Some(PlacesReply::Lent { pod }) = reply {
+            if let Some(PermitsReply::Lent { pod }) = reply {
                 // Locked until it has been counted: who asks for the place either finds it, or makes the answer void.
                 if let Some(_valid) = self.asking.lock().get(&number) {
                     self.receive(gateways, peer, id, lacks.of_function, pod.as_deref());
@@ -380,8 +380,8 @@ impl Lender {
         let answers = gateways.others().map(async |peer| {
             let unanswered = self.unanswered.lock().iter().filter(|(from, _)| from == peer).map(|(_, n)| *n).collect();
             let request = ReturnRequest { gateways: list(gateways), functions: ids.to_vec(), unanswered, waits };
-            match self.ask(peer, &PlacesRequest::Return(request), timeout).await {
-                Some(PlacesReply::Returned { used }) => Some(used),
+            match self.ask(peer, &PermitsRequest::Return(request), timeout).await {
+                Some(PermitsReply::Returned { used }) => Some(used),
                 _ => None,
             }
         });
@@ -390,14 +390,14 @@ impl Lender {
     }
 
     /// `None`: no answer.
-    async fn ask(&self, peer: &Arc<str>, request: &PlacesRequest, timeout: Duration) -> Option<PlacesReply> {
+    async fn ask(&self, peer: &Arc<str>, request: &PermitsRequest, timeout: Duration) -> Option<PermitsReply> {
         match self.peers.ask(peer, request.to_row().into(), timeout).await {
             Ok(reply) => {
                 self.note_running(peer);
-                PlacesReply::from_row(reply).ok()
+                PermitsReply::from_row(reply).ok()
             }
             // Of an earlier version, which limits its calls alone.
-            Err(CallError::NotDone(NotDone::NoService)) => Some(PlacesReply::Returned { used: Vec::new() }),
+            Err(CallError::NotDone(NotDone::NoService)) => Some(PermitsReply::Returned { used: Vec::new() }),
             Err(error) => {
                 tracing::debug!(%peer, %error, "failed to ask for places; will retry");
                 let silence = match error {
@@ -440,13 +440,13 @@ impl Lender {
         }
     }
 
-    async fn lend(&self, to: &Arc<str>, gateways: &Gateways, request: BorrowRequest) -> PlacesReply {
-        let Some(function) = self.function(&request.function) else { return PlacesReply::Refused };
+    async fn lend(&self, to: &Arc<str>, gateways: &Gateways, request: BorrowRequest) -> PermitsReply {
+        let Some(function) = self.function(&request.function) else { return PermitsReply::Refused };
         let BorrowRequest { of_function, of_pods, is_without, .. } = request;
         let wanted = Shortage { of_function, of_pods, pod: request.pod.as_deref() };
         // Its own calls first, unless those of the other gateway could never begin.
         if function.awaits_place() && !is_without {
-            return PlacesReply::Refused;
+            return PermitsReply::Refused;
         }
         let key = (Arc::clone(to), request.number);
         self.unanswered.lock().insert(key.clone());
@@ -465,7 +465,7 @@ impl Lender {
             self.regain_all(gateways, std::slice::from_ref(&function), true).await;
             place = set_aside();
         }
-        let Some((which, regained)) = place else { return PlacesReply::Refused };
+        let Some((which, regained)) = place else { return PermitsReply::Refused };
         self.moved.lock().insert(function.id.clone());
         self.calls_ended(&function.id).await;
         let lend = || {
@@ -476,10 +476,10 @@ impl Lender {
             exchange.regained == regained
         };
         if self.table.while_shared_by(gateways, lend) != Some(true) {
-            return PlacesReply::Refused;
+            return PermitsReply::Refused;
         }
         let endpoint = function.endpoints.iter().find(|endpoint| Some(endpoint.id) == which.endpoint);
-        PlacesReply::Lent { pod: endpoint.map(|endpoint| endpoint.pod.to_string()) }
+        PermitsReply::Lent { pod: endpoint.map(|endpoint| endpoint.pod.to_string()) }
     }
 
     /// While calls wait here too, gateways take turns, since each change costs time in which no call uses the place.
@@ -509,7 +509,7 @@ impl Lender {
         self.calls_ended(id).await;
     }
 
-    async fn confirm(&self, to: &Arc<str>, request: ReturnRequest) -> PlacesReply {
+    async fn confirm(&self, to: &Arc<str>, request: ReturnRequest) -> PermitsReply {
         if request.waits {
             join_all(request.functions.iter().map(|id| self.give_back(to, id))).await;
         }
@@ -522,25 +522,25 @@ impl Lender {
             self.function(id)
                 .is_some_and(|function| function.live.exchange.lock().has_borrowed(Some(to)) || function.is_over())
         };
-        PlacesReply::Returned { used: request.functions.iter().filter(|id| is_used(id)).cloned().collect() }
+        PermitsReply::Returned { used: request.functions.iter().filter(|id| is_used(id)).cloned().collect() }
     }
 
-    async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PlacesReply, ServiceError> {
-        let request = PlacesRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))?;
+    async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
+        let request = PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))?;
         self.note_running(&from);
         let gateways = self.table.gateways();
-        let (PlacesRequest::Borrow(BorrowRequest { gateways: theirs, .. })
-        | PlacesRequest::Return(ReturnRequest { gateways: theirs, .. })) = &request;
+        let (PermitsRequest::Borrow(BorrowRequest { gateways: theirs, .. })
+        | PermitsRequest::Return(ReturnRequest { gateways: theirs, .. })) = &request;
         if *theirs != list(&gateways) {
             // The other gateway may know better who runs.
             let theirs: BTreeSet<Arc<str>> = theirs.split(',').map(Arc::from).collect();
             let ours: BTreeSet<Arc<str>> = gateways.others().chain([&self.own]).cloned().collect();
             self.check(&gateways, theirs.symmetric_difference(&ours)).await;
-            return Ok(PlacesReply::Refused);
+            return Ok(PermitsReply::Refused);
         }
         Ok(match request {
-            PlacesRequest::Borrow(request) => self.lend(&from, &gateways, request).await,
-            PlacesRequest::Return(request) => self.confirm(&from, request).await,
+            PermitsRequest::Borrow(request) => self.lend(&from, &gateways, request).await,
+            PermitsRequest::Return(request) => self.confirm(&from, request).await,
         })
     }
 }

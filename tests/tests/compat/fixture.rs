@@ -18,13 +18,13 @@ pub(super) const TOKEN: &str = "compat-compat-compat-compat-compat";
 pub(super) const NOT_FOUND: &str = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\ndate: \r\n\r\n";
 
 /// A gateway with two functions: `open`, public except below `/admin`, and `closed`, which is private.
-pub(super) struct Site {
+pub(super) struct Fixture {
     pub(super) gateway: Gateway,
     pub(super) backend: Backend,
     _store: Scratch,
 }
 
-impl Site {
+impl Fixture {
     pub(super) fn start() -> Result<Self> {
         let backend = Backend::start(answer)?;
         let store = Scratch::new("compat")?;

@@ -16,30 +16,30 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_model::caller::{Access, Caller};
+use slimfaas_model::function::FunctionId;
+use slimfaas_proxy::OwnRoutes;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::documents::DocumentCall;
+use slimfaas_proxy::jobs::JobCall;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::{OperatorRoute, OwnRoute, QueueAction, QueueRoute};
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::readiness::Readiness;
+use slimfaas_store::{Store, StoreError};
+use slimfaas_table::Table;
+use slimfaas_table::cluster::Cluster;
+use slimfaas_table::cluster::logs::LogReader;
+use slimfaas_table::view::Function;
+use slimfaas_table::wake::Wake;
+use slimfaas_telemetry::metrics::Metrics;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use crate::api::stream::StatusStream;
-use crate::clock::{self, Tick};
-use crate::cluster::Cluster;
-use crate::cluster::logs::LogReader;
 use crate::history::History;
 use crate::jobs::handle::Jobs;
-use crate::model::caller::{Access, Caller};
-use crate::model::function::FunctionId;
 use crate::openapi::ApiDocuments;
-use crate::proxy::OwnRoutes;
-use crate::proxy::body::Body;
-use crate::proxy::documents::DocumentCall;
-use crate::proxy::jobs::JobCall;
-use crate::proxy::rejection::Rejection;
-use crate::proxy::router::{OperatorRoute, OwnRoute, QueueAction, QueueRoute};
-use crate::proxy::wake::Wake;
-use crate::readiness::Readiness;
-use crate::store::{Store, StoreError};
-use crate::table::Table;
-use crate::table::view::Function;
-use crate::telemetry::metrics::Metrics;
 
 pub struct Api {
     pub table: Arc<Table>,

@@ -17,6 +17,29 @@ use std::thread;
 use std::time::Duration;
 
 use futures::FutureExt;
+use slimfaas_config::{Config, Limits};
+use slimfaas_proxy::admission::Admission;
+use slimfaas_proxy::budget::body::BodyMemory;
+use slimfaas_proxy::deliver::Deliveries;
+use slimfaas_proxy::enqueue::Intake;
+use slimfaas_proxy::pages::Pages;
+use slimfaas_proxy::publish::{Events, EventsError};
+use slimfaas_proxy::token::RoleToken;
+use slimfaas_proxy::{Gateway, listener};
+use slimfaas_runtime::drain;
+use slimfaas_runtime::net;
+use slimfaas_runtime::readiness::Readiness;
+use slimfaas_runtime::resources::ProcessResources;
+use slimfaas_runtime::workers::Workers;
+use slimfaas_scaler::scraper::Scraper;
+use slimfaas_scaler::{Authority, Scaler, WakeHandle};
+use slimfaas_store::StoreError;
+use slimfaas_table::Table;
+use slimfaas_table::cluster::logs::{self, LogStreamer};
+use slimfaas_table::wake::Wake;
+use slimfaas_telemetry::metrics::{Metrics, MetricsError};
+use slimfaas_telemetry::otlp::{Exporter, TargetError};
+use slimfaas_telemetry::traffic::TrafficStats;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
@@ -27,32 +50,7 @@ use crate::app::asynchronous::{Asynchronous, StoreMetrics, channels};
 use crate::app::peers::Channel;
 pub use crate::app::peers::PeersError;
 use crate::app::source::FunctionSource;
-use crate::budget::body::BodyMemory;
-use crate::clock::Tick;
-use crate::cluster::logs::{self, LogStreamer};
-use crate::config::{Config, Limits};
-use crate::drain;
 use crate::history::History;
-use crate::net;
-use crate::proxy::admission::Admission;
-use crate::proxy::deliver::Deliveries;
-use crate::proxy::enqueue::Intake;
-use crate::proxy::pages::Pages;
-use crate::proxy::publish::{Events, EventsError};
-use crate::proxy::token::RoleToken;
-use crate::proxy::wake::Wake;
-use crate::proxy::{Gateway, listener};
-use crate::readiness::Readiness;
-use crate::resources::ProcessResources;
-use crate::scaler::scraper::Scraper;
-use crate::scaler::{Authority, Scaler, WakeHandle};
-use crate::store::StoreError;
-use crate::table::Table;
-use crate::table::view::Function;
-use crate::telemetry::metrics::{Metrics, MetricsError};
-use crate::telemetry::otlp::{Exporter, TargetError};
-use crate::telemetry::traffic::TrafficStats;
-use crate::workers::Workers;
 
 /// A gateway that is ready to run.
 pub struct App {
@@ -465,14 +463,4 @@ fn spawn_cores(
         cores.spawn(name, async move { end.await.unwrap_or_else(panicked) });
     }
     Ok(cores)
-}
-
-impl Wake for WakeHandle {
-    fn called(&self, function: &Function, at: Tick) {
-        self.note_call(function, at);
-    }
-
-    fn wake(&self, function: &Function, at: Tick) {
-        self.note_call_and_wake(function, at);
-    }
 }

@@ -22,21 +22,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use slimfaas_model::backoff::Backoff;
+use slimfaas_model::codec::Codec;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_peer::{CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture};
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::drain;
+use slimfaas_runtime::workers;
+use slimfaas_table::Table;
+use slimfaas_table::places::{Gateways, Shortage, Which};
+use slimfaas_table::view::Function;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::wire::{BorrowRequest, PermitsReply, PermitsRequest, ReturnRequest};
-use crate::clock::{self, Instant};
-use crate::drain;
-use crate::model::backoff::Backoff;
-use crate::model::function::FunctionId;
-use crate::model::peer::{NOWHERE, Peer};
-use crate::peer::{CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture};
-use crate::state::codec::Codec;
-use crate::table::Table;
-use crate::table::places::{Gateways, Shortage, Which};
-use crate::table::view::Function;
-use crate::workers;
 
 /// For an answer that waits until calls have ended; then it is asked for again.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -15,10 +15,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
+use slimfaas_runtime::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-use crate::net::{self, TcpListener};
 
 /// For running requests to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);

@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_scaler::decide::Decision;
+use slimfaas_scaler::demand::DemandSummary;
+use slimfaas_scaler::explain::{self, Explained, LastCall, Verdict};
+use slimfaas_table::Table;
+use slimfaas_table::cluster::ScaleError;
+use slimfaas_table::start::{StartPhase, StartReceipt};
+use slimfaas_table::view::Function;
 
-use crate::clock::{self, Tick};
-use crate::cluster::ScaleError;
 use crate::history::record::{FunctionRecord, HistoryTime};
 pub use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
-use crate::model::function::FunctionId;
-use crate::scaler::decide::Decision;
-use crate::scaler::demand::DemandSummary;
-use crate::scaler::explain::{self, Explained, LastCall, Verdict};
-use crate::table::Table;
-use crate::table::start::{StartPhase, StartReceipt};
-use crate::table::view::Function;
 
 /// Of all entries and steps; the oldest go first.
 const BYTES_MAX: usize = 8 << 20;

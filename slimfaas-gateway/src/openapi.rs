@@ -20,18 +20,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec};
+use slimfaas_model::visibility::Visibility;
+use slimfaas_proxy::visibility;
+use slimfaas_store::{Store, StoreError};
+use slimfaas_table::Table;
+use slimfaas_table::view::Function;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::collect::ASLEEP;
 use self::document::ApiDocument;
-use crate::model::function::FunctionId;
-use crate::model::path::RequestPath;
-use crate::model::spec::{ApiDocumentPath, FunctionSpec};
-use crate::model::visibility::Visibility;
-use crate::proxy::visibility;
-use crate::store::{Store, StoreError};
-use crate::table::Table;
-use crate::table::view::Function;
 
 /// Merged documents that are kept, for callers with different permissions.
 const CACHED: usize = 16;

@@ -13,14 +13,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use slimfaas_gateway::cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, manifest};
-use slimfaas_gateway::cluster::{Cluster, Scaling};
-use slimfaas_gateway::model::caller::Caller;
-use slimfaas_gateway::model::function::FunctionId;
-use slimfaas_gateway::model::spec::Dependency;
-use slimfaas_gateway::model::visibility::{Trust, Visibility};
-use slimfaas_gateway::table::view::{Address, Function, PodState};
-use slimfaas_gateway::table::{CallerIndex, Table};
+use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, manifest};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::Dependency;
+use slimfaas_model::visibility::{Trust, Visibility};
+use slimfaas_table::cluster::{Cluster, Scaling};
+use slimfaas_table::view::{Address, Function, PodState};
+use slimfaas_table::{CallerIndex, Table};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

@@ -16,12 +16,11 @@ mod fixture;
 #[path = "../tests/kernel/network.rs"]
 mod network;
 
-use anyhow::Result;
-use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags};
-
 use actor::Actor;
+use anyhow::Result;
 use fixture::{FUNCTION, Fixture, Node, Pod, SHOP, with_fixture};
 use network::Network;
+use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags};
 
 const WEB: Identity = Identity(600);
 const ROUNDS: usize = 40;

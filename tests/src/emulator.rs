@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::process::{Scratch, run};
 use anyhow::{Context, Result, ensure};
+
+use crate::process::{Scratch, run};
 
 /// To boot and to do its work; without hardware's help, and beside other tests.
 const TIMEOUT: Duration = Duration::from_secs(180);

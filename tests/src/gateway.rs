@@ -6,12 +6,12 @@ use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use crate::process::{Scratch, Server, Signal};
-use crate::{metrics, tools};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::http1 as client;
+use crate::process::{Scratch, Server, Signal};
+use crate::{metrics, tools};
 
 /// Ports that the system does not give to others by itself: below Linux's range for "any".
 const PORTS: std::ops::Range<u16> = 10_000..30_000;

@@ -79,7 +79,7 @@ fn built_with(name: &str, features: &[&str]) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = std::process::Command::new(cargo);
     // The selection of packages that `xtask test` uses too: another one would build most dependencies again.
-    let packages = ["--workspace", "--exclude", "slimfaas-cluster", "--exclude", "slimfaas-bench"];
+    let packages = ["--workspace", "--exclude", "slimfaas-test-cluster", "--exclude", "slimfaas-bench"];
     build.arg("build").args(packages).args(features).args(["--bin", name]).current_dir(root);
     ensure!(build.status().context("cannot run cargo")?.success(), "{name} does not build");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |dir| root.join(dir));

@@ -12,9 +12,9 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use serde_json::{Value as Json, json};
-use slimfaas_gateway::scaler::triggers::eval::{self, Value};
-use slimfaas_gateway::scaler::triggers::promql;
-use slimfaas_gateway::scaler::triggers::samples::{Labels, MetricValue, Samples};
+use slimfaas_scaler::triggers::eval::{self, Value};
+use slimfaas_scaler::triggers::promql;
+use slimfaas_scaler::triggers::samples::{Labels, MetricValue, Samples};
 use slimfaas_tests::{require, tools};
 
 const SUITE: &str = "promql";

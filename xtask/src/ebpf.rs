@@ -9,12 +9,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use toolchain::Toolchain;
 
 use crate::cargo::{cargo, repository, target_dir};
 use crate::packages::{self, run};
 use crate::terminal::{line, progress};
 use crate::tools;
-use toolchain::Toolchain;
 
 /// The object's name, in the target directory and beside the agent in its image.
 pub const OBJECT: &str = "slimfaas-programs.o";

@@ -86,9 +86,9 @@ fn run(command: XtaskCommand) -> Result<bool> {
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
         XtaskCommand::Sim(arguments) => arguments.run(test::simulation()),
         XtaskCommand::Bench(arguments) => arguments.run(package("slimfaas-bench")),
-        XtaskCommand::Cluster(arguments) => arguments.run(package("slimfaas-cluster")),
+        XtaskCommand::Cluster(arguments) => arguments.run(package("slimfaas-test-cluster")),
         XtaskCommand::Image(arguments) => {
-            let mut command = package("slimfaas-cluster");
+            let mut command = package("slimfaas-test-cluster");
             command.arg("image");
             arguments.run(command)
         }

@@ -6,7 +6,6 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-
 use xtask::terminal::{Colour, failure, line, paint};
 
 /// The result of one step.

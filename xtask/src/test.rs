@@ -41,10 +41,10 @@ const KERNEL: &str = "kernel";
 const E2E: &str = "e2e";
 
 /// Programs that need crates of their own; only `--all` builds them.
-const TOOLS: &[&str] = &["--package", "slimfaas-cluster", "--package", "slimfaas-bench"];
+const TOOLS: &[&str] = &["--package", "slimfaas-test-cluster", "--package", "slimfaas-bench"];
 /// Everything else. Cargo resolves features for each selection of packages, so all commands use the same one:
 /// another would build most dependencies again.
-const PACKAGES: &[&str] = &["--workspace", "--exclude", "slimfaas-cluster", "--exclude", "slimfaas-bench"];
+const PACKAGES: &[&str] = &["--workspace", "--exclude", "slimfaas-test-cluster", "--exclude", "slimfaas-bench"];
 
 /// Seeds of the simulation: about 20 seconds on two cores, and with `--all` four minutes. It uses the unoptimized build of the
 /// other tests: that of [`simulation`], where a failed seed can be reproduced, takes more than ten minutes.
@@ -238,7 +238,7 @@ fn with_programs(tests: &mut Command) -> Result<Tally> {
 fn on_a_cluster(tests: &Command, gateway: &Path) -> Result<Tally> {
     // The first Ctrl-C reaches the child too; wait until it has removed the cluster.
     interrupts::catch()?;
-    let mut command = cargo(&["run", "--quiet", "--package", "slimfaas-cluster", "--", "run-tests"]);
+    let mut command = cargo(&["run", "--quiet", "--package", "slimfaas-test-cluster", "--", "run-tests"]);
     cargo_test(command.arg(tests.get_program()).args(tests.get_args()).env(BINARY, gateway))
 }
 

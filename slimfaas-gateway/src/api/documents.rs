@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use slimfaas_model::percent;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::documents::DocumentCall;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::visibility;
 
 use super::{BlockingWork, unavailable};
-use crate::model::percent;
 use crate::openapi::{ApiDocuments, DocumentsError};
-use crate::proxy::body::Body;
-use crate::proxy::documents::DocumentCall;
-use crate::proxy::rejection::Rejection;
-use crate::proxy::visibility;
 
 /// `merges`: merging takes up to a second of a processor, so few may run at once.
 pub(super) async fn answer(

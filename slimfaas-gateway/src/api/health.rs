@@ -1,10 +1,10 @@
 //! `/health`, `/ready` and `/metrics` (reference §1.18).
 
 use http::{Response, StatusCode};
+use slimfaas_proxy::body::Body;
+use slimfaas_runtime::readiness::Readiness;
 
 use super::text;
-use crate::proxy::body::Body;
-use crate::readiness::Readiness;
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 

@@ -3,18 +3,18 @@
 
 use http::Response;
 use serde::Serialize;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::trigger::TriggerStatus;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::QueueAction;
+use slimfaas_runtime::clock;
+use slimfaas_scaler::explain::{self, Verdict};
+use slimfaas_table::Table;
 
 use super::json;
-use crate::clock;
 use crate::history::shown::{self, ColdStartView, StepRow};
 use crate::history::{History, HistoryEntry, HistoryKind};
-use crate::model::function::FunctionId;
-use crate::model::trigger::TriggerStatus;
-use crate::proxy::body::Body;
-use crate::proxy::rejection::Rejection;
-use crate::proxy::router::QueueAction;
-use crate::scaler::explain::{self, Verdict};
-use crate::table::Table;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]

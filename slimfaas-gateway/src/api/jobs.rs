@@ -7,29 +7,29 @@ use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde::Serialize;
+use slimfaas_config::jobs::is_name;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::cron::Cron;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{RunRequest, ScheduleRequest};
+use slimfaas_model::visibility::Visibility;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::jobs::{JobCall, StoredRun};
+use slimfaas_proxy::pages::Untrusted;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::JobAction;
+use slimfaas_proxy::visibility::is_inside;
+use slimfaas_store::state::jobs::plan::RunPhase;
+use slimfaas_store::state::queue::command::Limit;
+use slimfaas_table::cluster::jobs::RunName;
+use slimfaas_table::cluster::logs::{LogError, LogReader};
 
 use self::request::JobRequest;
 use super::{BlockingWork, json, no_content, text, unavailable};
-use crate::cluster::jobs::RunName;
-use crate::cluster::logs::{LogError, LogReader};
-use crate::config::jobs::is_name;
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::{Jobs, JobsError};
 use crate::jobs::resolve::{Requester, resolve};
-use crate::model::caller::Caller;
-use crate::model::cron::Cron;
-use crate::model::function::FunctionId;
-use crate::model::job::{RunRequest, ScheduleRequest};
-use crate::model::visibility::Visibility;
-use crate::proxy::body::Body;
-use crate::proxy::jobs::{JobCall, StoredRun};
-use crate::proxy::pages::Untrusted;
-use crate::proxy::rejection::Rejection;
-use crate::proxy::router::JobAction;
-use crate::proxy::visibility::is_inside;
-use crate::state::jobs::plan::RunPhase;
-use crate::state::queue::command::Limit;
-use crate::state::queue::element::RequestId;
 
 /// Lists unknown fields of the body.
 const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
@@ -186,7 +186,7 @@ fn checked(
     id: &FunctionId,
     definition: &Definition,
     request: &RunRequest,
-) -> Result<crate::model::job::RunSpec, Rejection> {
+) -> Result<slimfaas_model::job::RunSpec, Rejection> {
     let spec = resolve(&definition.spec, request, requester(id, &call.caller, call.is_admin));
     let spec = spec.map_err(|refusal| Rejection::Invalid(refusal.to_string()))?;
     jobs.runner.check(id, &spec).map_err(Rejection::Invalid)?;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
+use slimfaas_model::function::FunctionId;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_table::cluster::Cluster;
+use slimfaas_table::cluster::logs::{LogError, LogReader, ReplicaLog};
 
 use super::text;
-use crate::cluster::Cluster;
-use crate::cluster::logs::{LogError, LogReader, ReplicaLog};
-use crate::model::function::FunctionId;
-use crate::proxy::body::Body;
-use crate::proxy::rejection::Rejection;
 
 /// Lines that are shown unless the reader asks for a number.
 const LINES: u32 = 1000;

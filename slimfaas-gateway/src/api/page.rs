@@ -5,11 +5,11 @@
 use std::fmt::Write as _;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use slimfaas_model::visibility::Visibility;
+use slimfaas_proxy::body::Body;
+use slimfaas_table::view::{Function, View};
 
 use super::text;
-use crate::model::visibility::Visibility;
-use crate::proxy::body::Body;
-use crate::table::view::{Function, View};
 
 /// Functions on the page: it is made for each request.
 const ROWS_MAX: usize = 200;
@@ -89,11 +89,11 @@ mod tests {
     use std::sync::Arc;
 
     use http_body_util::BodyExt;
+    use slimfaas_model::function::{FunctionId, WorkloadKind};
+    use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_table::{FunctionReport, Table};
 
     use super::*;
-    use crate::model::function::{FunctionId, WorkloadKind};
-    use crate::model::spec::FunctionSpec;
-    use crate::table::{FunctionReport, Table};
 
     fn put(table: &Table, name: &str, visibility: Visibility, replicas_requested: u32) {
         table.put(FunctionReport {

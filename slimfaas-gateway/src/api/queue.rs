@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use http::Response;
 use serde::Serialize;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{self, StoredRequest};
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::QueueAction;
+use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::state::queue::element::{AttemptEnd, AttemptRecord, RequestPhase};
+use slimfaas_store::{Store, StoredElement};
 
 use super::{BlockingWork, json, no_content, unavailable};
-use crate::model::function::FunctionId;
-use crate::proxy::body::Body;
-use crate::proxy::rejection::Rejection;
-use crate::proxy::router::QueueAction;
-use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::{AttemptEnd, AttemptRecord, RequestId, RequestPhase};
-use crate::state::queue::request::{self, StoredRequest};
-use crate::store::{Store, StoredElement};
 
 /// Dead letters per page.
 const PAGE: usize = 100;

@@ -4,16 +4,16 @@ use std::sync::atomic::Ordering;
 
 use http::Response;
 use serde::Serialize;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_scaler::dependency_problems;
+use slimfaas_table::Table;
+use slimfaas_table::cluster::Cluster;
+use slimfaas_table::view::Function;
 
 use super::json;
-use crate::cluster::Cluster;
-use crate::model::function::FunctionId;
-use crate::model::problem::Problem;
-use crate::proxy::body::Body;
-use crate::proxy::rejection::Rejection;
-use crate::scaler::dependency_problems;
-use crate::table::Table;
-use crate::table::view::Function;
 
 /// The original's five fields in its order and casing. Additional fields follow if they are not empty.
 #[derive(Serialize)]
@@ -73,9 +73,10 @@ pub(super) fn one(table: &Table, cluster: &dyn Cluster, name: &str) -> Result<Re
 mod tests {
     use std::sync::Arc;
 
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_table::FunctionReport;
+
     use super::*;
-    use crate::model::function::WorkloadKind;
-    use crate::table::FunctionReport;
 
     fn report(name: &str, problems: Vec<Problem>) -> FunctionReport {
         FunctionReport {

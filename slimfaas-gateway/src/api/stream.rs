@@ -16,6 +16,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
+use slimfaas_config::DashboardOptions;
+use slimfaas_model::caller::Access;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_model::visibility::Visibility;
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::budget::{Budget, Grant, Revocation};
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::drain;
+use slimfaas_runtime::workers::unless_panicked;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -24,16 +34,6 @@ use self::collect::{StatusCollector, StatusReading};
 use self::diff::{Diff, Entry};
 use self::object::{ChangesObject, FunctionObject, FunctionRow, NodeObject, QueueLength, RemovedObject, StateObject};
 use super::text;
-use crate::budget::{Budget, Grant, Revocation};
-use crate::clock::{self, Instant};
-use crate::config::DashboardOptions;
-use crate::drain;
-use crate::model::caller::Access;
-use crate::model::stats::BudgetState;
-use crate::model::visibility::Visibility;
-use crate::proxy::body::Body;
-use crate::proxy::rejection::Rejection;
-use crate::workers::unless_panicked;
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const MESSAGES: usize = 16;

@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use slimfaas_model::freeze::{FreezeAnswer, MayFreeze, PodReport};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::identity::table::{IdentityPolicy, IdentityTable};
+use slimfaas_model::identity::{digest, encode};
+use slimfaas_model::peer::Peer;
+use slimfaas_peer::{CallKind, PeerClient, PeerService, ServiceError, ServiceFuture};
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::net;
+use slimfaas_scaler::WakeHandle;
+use slimfaas_table::Table;
 use tokio::sync::watch;
-
-use crate::clock::{self, Tick};
-use crate::identity::table::{IdentityPolicy, IdentityTable};
-use crate::identity::{digest, encode};
-use crate::model::freeze::{FreezeAnswer, MayFreeze, PodReport};
-use crate::model::function::FunctionId;
-use crate::model::peer::Peer;
-use crate::net;
-use crate::peer::{CallKind, PeerClient, PeerService, ServiceError, ServiceFuture};
-use crate::scaler::WakeHandle;
-use crate::table::Table;
 
 /// How long an agent's request waits for a change. Shorter than the agent's own timeout.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,33 +9,33 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use slimfaas_config::{Config, QueueLimits};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::stats::{AsyncStats, BodyState, QueueDepths, StoreState};
+use slimfaas_peer::{CallKind, PeerNetwork};
+use slimfaas_proxy::deliver::{Deliveries, Delivery};
+use slimfaas_runtime::drain;
+use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_runtime::workers::{self, wait_or_pending};
+use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};
+use slimfaas_store::private;
+use slimfaas_store::state::queue::command::{Command, QueueQuota};
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
+use slimfaas_store::{DiskWriter, Effects, LOG_BYTES, Store, StoreError, StoreOptions, StoreWorker};
+use slimfaas_table::Table;
+use slimfaas_table::wake::Wake;
+use slimfaas_telemetry::metrics::Stored;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::app::peers::Channel;
 use crate::app::source::always;
-use crate::bodies::{Bodies, BodiesOptions, BodiesWorker};
-use crate::config::{Config, QueueLimits};
-use crate::drain;
-use crate::model::function::FunctionId;
-use crate::model::peer::{DesiredNodes, Peer};
-use crate::model::stats::{AsyncStats, BodyState, QueueDepths, StoreState};
 use crate::openapi::ApiDocuments;
-use crate::peer::{CallKind, PeerNetwork};
-use crate::proxy::deliver::{Deliveries, Delivery};
-use crate::proxy::wake::Wake;
 use crate::queue::intake::QueueIntake;
 use crate::queue::removed;
 use crate::queue::worker::QueueWorker;
-use crate::readiness::{Readiness, ReadinessBlocker};
-use crate::state::queue::command::{Command, QueueQuota};
-use crate::state::queue::function::FunctionQueue;
-use crate::store::private;
-use crate::store::transport::{Calling, Lane, Transport, TransportError};
-use crate::store::{DiskWriter, Effects, LOG_BYTES, Store, StoreError, StoreOptions, StoreWorker};
-use crate::table::Table;
-use crate::telemetry::metrics::Stored;
-use crate::workers::{self, wait_or_pending};
 
 /// After this time with an empty list of peers, a node without a log assumes that it is alone.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
@@ -350,7 +350,7 @@ async fn store_limits(store: &Store, limits: QueueQuota, timeout: Duration) {
 
 /// By default, queued requests take at most a quarter of the disk: a node that receives a snapshot has them twice, and the
 /// log, events and uploads need the rest.
-fn limits(options: &QueueQuota, disk_bytes: u64) -> QueueQuota {
+fn limits(options: &QueueLimits, disk_bytes: u64) -> QueueQuota {
     let total_bytes = options.total_bytes.unwrap_or((disk_bytes / 4).min(TOTAL_BYTES_MAX));
     let function_bytes = options.function_bytes.unwrap_or(total_bytes / 2);
     QueueQuota {
@@ -436,10 +436,11 @@ impl Stored for StoreMetrics {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_store::state::queue::command::{Limit, Reply};
+    use slimfaas_store::test_util::bodies;
+    use slimfaas_store::test_util::cluster::{Cluster, WAIT, enqueue};
+
     use super::*;
-    use crate::bodies::tests::cluster as bodies;
-    use crate::state::queue::command::{Limit, Reply};
-    use crate::store::tests::cluster::{Cluster, WAIT, enqueue};
 
     #[test]
     fn limits_default_to_parts_of_the_disk() {

@@ -3,18 +3,19 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use slimfaas_config::{ClusterSource, Config};
+use slimfaas_proxy::dashboard::Dashboard;
+use slimfaas_proxy::token::RoleToken;
+use slimfaas_runtime::net;
+use slimfaas_telemetry::metrics::{Metrics, MetricsError};
+
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
 use crate::app::asynchronous::Asynchronous;
 use crate::app::peers::Channel;
 use crate::app::source::FunctionSource;
 use crate::app::{BuildError, listen};
-use crate::config::{ClusterSource, Config};
 use crate::history::History;
 use crate::jobs::handle::Jobs;
-use crate::net;
-use crate::proxy::dashboard::Dashboard;
-use crate::proxy::token::RoleToken;
-use crate::telemetry::metrics::{Metrics, MetricsError};
 
 const PORT: u16 = 5001;
 /// Beside the ports of the gateway in the local mode.
@@ -105,7 +106,7 @@ mod tests {
     fn the_link_has_the_token() {
         let dir = tempfile::tempdir().expect("it can be created");
         let file = dir.path().join("token");
-        crate::proxy::token::create_file(&file).expect("it can be written");
+        slimfaas_proxy::token::create_file(&file).expect("it can be written");
         let token = RoleToken::in_file("administrator", file);
         let secret = token.current().expect("it is valid");
         let link = |address: &str, token| link(address.parse().expect("an address"), token);

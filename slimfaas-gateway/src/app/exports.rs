@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use slimfaas_config::{ClusterSource, Config};
+use slimfaas_telemetry::metrics::Metrics;
+use slimfaas_telemetry::otlp::Exporter;
+use slimfaas_telemetry::tracer::Tracer;
+
 use crate::app::BuildError;
-use crate::config::{ClusterSource, Config};
-use crate::telemetry::metrics::Metrics;
-use crate::telemetry::otlp::Exporter;
-use crate::telemetry::tracer::Tracer;
 
 pub(super) fn open(
     config: &Config,

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::cluster::ScaleError;
+use slimfaas_model::function::FunctionId;
+use slimfaas_scaler::ScaleObserver;
+use slimfaas_scaler::decide::{Decision, Reason};
+use slimfaas_table::cluster::ScaleError;
+use slimfaas_table::view::Function;
+use slimfaas_telemetry::metrics::Metrics;
+
 use crate::history::History;
-use crate::model::function::FunctionId;
-use crate::scaler::ScaleObserver;
-use crate::scaler::decide::{Decision, Reason};
-use crate::table::view::Function;
-use crate::telemetry::metrics::Metrics;
 
 /// Everything that follows the scaler.
 pub(super) struct ScaleLog {

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use slimfaas_config::Config;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::stats::{JobCounts, JobDepths};
+use slimfaas_store::state::jobs::plan::RunPhase;
+use slimfaas_telemetry::metrics::{Metrics, MetricsError, ShownJobs};
+use slimfaas_telemetry::tracer::Tracer;
+
 use crate::app::asynchronous::Asynchronous;
 use crate::app::source::FunctionSource;
-use crate::config::Config;
 use crate::jobs::definitions::Definitions;
 use crate::jobs::handle::Jobs;
-use crate::model::function::FunctionId;
-use crate::model::stats::{JobCounts, JobDepths};
-use crate::state::jobs::plan::RunPhase;
-use crate::telemetry::metrics::{Metrics, MetricsError, ShownJobs};
-use crate::telemetry::tracer::Tracer;
-
 pub(super) use crate::jobs::worker::JobsWorker;
 
 pub(super) fn open(

@@ -4,20 +4,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use slimfaas_config::Config;
+use slimfaas_model::identity::table::IdentityTable;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_peer::activity::{Activity, PeerSilence};
+use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
+use slimfaas_runtime::drain;
+use slimfaas_scaler::{Authority, WakeHandle};
+use slimfaas_table::Table;
+use slimfaas_telemetry::metrics::{Metrics, MetricsError};
 use tokio::sync::watch;
 
 use crate::app::agents::{AgentService, FreezeService};
 use crate::app::source::Peers;
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPort};
-use crate::config::Config;
-use crate::drain;
-use crate::identity::table::IdentityTable;
-use crate::model::peer::{DesiredNodes, Peer};
-use crate::peer::activity::{Activity, PeerSilence};
-use crate::peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
-use crate::scaler::{Authority, WakeHandle};
-use crate::table::Table;
-use crate::telemetry::metrics::{Metrics, MetricsError};
 
 pub(super) struct Channel {
     peers: Peers,

@@ -5,27 +5,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
+use slimfaas_cluster::kube::{ConnectError, KubeCluster, KubeOptions};
+use slimfaas_cluster::local::manifest::Manifest;
+use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, StateError};
+use slimfaas_config::url_template::{UrlError, UrlTemplate};
+use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_ebpf::contract::Key;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::identity::keys;
+use slimfaas_model::identity::table::IdentityTable;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::problem::Problem;
+use slimfaas_peer::key::{KeySource, Keys};
+use slimfaas_proxy::token;
+use slimfaas_runtime::drain;
+use slimfaas_runtime::readiness::Readiness;
+use slimfaas_table::cluster::jobs::JobRunner;
+use slimfaas_table::cluster::{Cluster, ClusterFuture};
+use slimfaas_table::{CallerIndex, IdentityIndex, Table};
 use tokio::sync::watch;
-
-use crate::cluster::fixed::{FixedCluster, FixedPeers};
-use crate::cluster::jobs::JobRunner;
-use crate::cluster::kube::{ConnectError, KubeCluster, KubeOptions};
-use crate::cluster::local::manifest::Manifest;
-use crate::cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, StateError};
-use crate::cluster::{Cluster, ClusterFuture};
-use crate::config::url_template::{UrlError, UrlTemplate};
-use crate::config::{Config, CorsOrigins, fixed_functions};
-use crate::drain;
-use crate::identity::keys;
-use crate::identity::table::IdentityTable;
-use crate::model::caller::Caller;
-use crate::model::peer::{DesiredNodes, Peer};
-use crate::model::problem::Problem;
-use crate::peer::key::{KeySource, Keys};
-use crate::proxy::token;
-use crate::readiness::Readiness;
-use crate::table::{CallerIndex, IdentityIndex, Table};
 
 /// In the state directory of the local mode: the link to the dashboard stays valid over restarts.
 const DASHBOARD_TOKEN: &str = "dashboard-token";

@@ -1,7 +1,7 @@
 //! What gateways ask each other about places.
 
-use crate::model::function::FunctionId;
-use crate::state::codec::{record, tagged};
+use slimfaas_model::codec::{record, tagged};
+use slimfaas_model::function::FunctionId;
 
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,10 +12,9 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 use serde_json::json;
+use slimfaas_model::address::Address;
+use slimfaas_runtime::net;
 use tokio::time::{sleep, timeout};
-
-use crate::model::address::Address;
-use crate::net;
 
 pub(super) type ExampleResponse = Response<UnsyncBoxBody<Bytes, hyper::Error>>;
 

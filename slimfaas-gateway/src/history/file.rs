@@ -5,10 +5,10 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use slimfaas_model::function::FunctionId;
+use slimfaas_store::private;
 
 use super::record::FunctionRecord;
-use crate::model::function::FunctionId;
-use crate::store::private;
 
 /// Later versions of the format are not read.
 const VERSION: u32 = 1;

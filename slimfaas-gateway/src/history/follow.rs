@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_runtime::clock;
+use slimfaas_runtime::drain;
+use slimfaas_scaler::explain::FunctionState;
+use slimfaas_store::Store;
+use slimfaas_table::cluster::Cluster;
 use tokio::sync::watch;
 
 use super::record::FunctionRecord;
 use super::{History, file};
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::drain;
-use crate::scaler::explain::FunctionState;
-use crate::store::Store;
 
 /// The file of the history in the store's directory.
 const FILE: &str = "history";

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-
-use crate::clock::Instant;
-use crate::model::spec::FunctionSpec;
-use crate::scaler::decide::{Decision, Reason};
-use crate::scaler::explain::{self, Failure, QueueSummary};
-use crate::state::queue::function::FunctionQueue;
-use crate::table::start::StartReceipt;
-use crate::table::view::{Function, PodState};
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_runtime::clock::Instant;
+use slimfaas_scaler::decide::{Decision, Reason};
+use slimfaas_scaler::explain::{self, Failure, QueueSummary};
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_table::start::StartReceipt;
+use slimfaas_table::view::{Function, PodState};
 
 const ENTRIES_MAX: usize = 64;
 

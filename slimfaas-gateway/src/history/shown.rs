@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use slimfaas_table::start::StartReceipt;
 
 use super::record::ReplicaStep;
-use crate::table::start::StartReceipt;
 
 /// Steps older than this are not shown.
 const SHOWN: u64 = 60 * 60;

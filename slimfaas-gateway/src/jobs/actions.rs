@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-
-use crate::clock::Instant;
-use crate::cluster::seen_runs::SeenRuns;
-use crate::model::cron::Cron;
-use crate::model::function::FunctionId;
-use crate::model::job::{JobSpec, RunState, ScheduleRequest};
-use crate::state::jobs::command::{JobCommand, RunEnd};
-use crate::state::jobs::plan::{JobRun, JobsView, RunPhase};
-use crate::state::queue::element::RequestId;
+use slimfaas_model::cron::Cron;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
+use slimfaas_runtime::clock::Instant;
+use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
+use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
+use slimfaas_table::cluster::seen_runs::SeenRuns;
 
 /// A request to the cluster about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,12 +211,12 @@ pub fn configured(jobs: &BTreeMap<FunctionId, Arc<JobSpec>>) -> BTreeMap<Request
 mod tests {
     use bytes::Bytes;
     use chrono::TimeDelta;
+    use slimfaas_config::jobs::configured as configured_schedule;
+    use slimfaas_runtime::clock;
+    use slimfaas_store::state::jobs::plan::JobSchedule;
+    use slimfaas_table::cluster::seen_runs::SeenRun;
 
     use super::*;
-    use crate::clock;
-    use crate::cluster::seen_runs::SeenRun;
-    use crate::config::jobs::configured as configured_schedule;
-    use crate::state::jobs::plan::JobSchedule;
 
     fn id(number: u8) -> RequestId {
         RequestId([number; 16])

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use slimfaas_config::jobs::JobsConfiguration;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::job::DEFAULT_JOB;
+pub use slimfaas_table::cluster::jobs::ClusterJob as Definition;
+use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs};
 use tokio::sync::watch;
-
-use crate::cluster::jobs::{ClusterJob, ClusterJobs};
-use crate::config::jobs::JobsConfiguration;
-use crate::model::function::FunctionId;
-use crate::model::job::DEFAULT_JOB;
-
-pub use crate::cluster::jobs::ClusterJob as Definition;
 
 #[derive(Clone)]
 pub struct Definitions {
@@ -72,8 +70,9 @@ impl Definitions {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::job::JobSpec;
+
     use super::*;
-    use crate::model::job::JobSpec;
 
     #[test]
     fn cluster_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {

@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::RunSpec;
+use slimfaas_store::StoreError;
+use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
+use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
+use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_table::cluster::jobs::{JobError, RunName, RunToStart};
+
 use super::actions::ClusterAction;
 use super::handle::{JobStats, Jobs};
 use super::trace::{self, EndingRun};
-use crate::cluster::jobs::{JobError, RunName, RunToStart};
-use crate::model::job::RunSpec;
-use crate::state::jobs::command::{JobCommand, RunEnd};
-use crate::state::jobs::plan::{JobRun, RunPhase};
-use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::RequestId;
-use crate::store::StoreError;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 

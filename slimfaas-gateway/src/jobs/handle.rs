@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::RngCore;
+use slimfaas_config::JobLimits;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{RunSpec, ScheduleRequest};
+use slimfaas_runtime::clock;
+use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
+use slimfaas_store::state::queue::command::{Command, Limit, Reply};
+use slimfaas_store::{Entropy, Store, StoreError};
+use slimfaas_table::cluster::jobs::JobRunner;
+use slimfaas_telemetry::trace::TraceContext;
+use slimfaas_telemetry::tracer::Tracer;
 
 use super::definitions::Definitions;
 use super::resolve::Requester;
 use super::trace;
-use crate::clock;
-use crate::cluster::jobs::JobRunner;
-use crate::config::JobLimits;
-use crate::model::function::FunctionId;
-use crate::model::job::{RunSpec, ScheduleRequest};
-use crate::state::jobs::command::{JobCommand, NewRun};
-use crate::state::queue::command::{Command, Limit, Reply};
-use crate::state::queue::element::RequestId;
-use crate::store::{Entropy, Store, StoreError};
-use crate::telemetry::trace::TraceContext;
-use crate::telemetry::tracer::Tracer;
 
 /// For a majority to have a command on its disks.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use slimfaas_model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec};
+
 use super::quantity;
-use crate::model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec};
 
 /// Arguments, variables or dependencies of one run; their total size has a limit of its own.
 pub const ENTRIES_MAX: usize = 1000;
@@ -255,7 +256,7 @@ mod tests {
         assert_eq!(run.environments, [value("A", "own"), value("B", "asked"), value("C", "")]);
         let secret = EnvVar {
             name: "S".to_owned(),
-            secret_ref: Some(crate::model::job::KeyRef { name: "s".to_owned(), key: "k".to_owned() }),
+            secret_ref: Some(slimfaas_model::job::KeyRef { name: "s".to_owned(), key: "k".to_owned() }),
             ..EnvVar::default()
         };
         assert_eq!(resolve(&job, &asking(vec![secret.clone()]), Outside), Err(RunRefusal::Reference("S".to_owned())));
@@ -272,7 +273,7 @@ mod tests {
         let request = RunRequest {
             backoff_limit: Some(7),
             ttl_seconds_after_finished: Some(8),
-            restart_policy: Some(crate::model::job::RestartPolicy::OnFailure),
+            restart_policy: Some(slimfaas_model::job::RestartPolicy::OnFailure),
             ..RunRequest::default()
         };
         let run = resolve(&JobSpec::default(), &request, Requester::Inside).unwrap();

@@ -5,13 +5,14 @@
 
 use std::num::NonZeroU64;
 
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{EnvVar, RunSpec};
+use slimfaas_runtime::clock;
+use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
+use slimfaas_telemetry::trace::{SpanId, TraceContext};
+use slimfaas_telemetry::tracer::Message;
+
 use super::handle::Jobs;
-use crate::clock;
-use crate::model::job::{EnvVar, RunSpec};
-use crate::state::jobs::command::{JobCommand, RunEnd};
-use crate::state::queue::element::RequestId;
-use crate::telemetry::trace::{SpanId, TraceContext};
-use crate::telemetry::tracer::Message;
 
 const VARIABLE: &str = "TRACEPARENT";
 

@@ -7,6 +7,19 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use futures::future::join_all;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::spec::Dependency;
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_runtime::drain;
+use slimfaas_store::state::jobs::command::JobCommand;
+use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
+use slimfaas_store::{Role, Store, StoreError};
+use slimfaas_table::Table;
+use slimfaas_table::cluster::Cluster;
+use slimfaas_table::cluster::jobs::{ClusterJobs, RunName};
+use slimfaas_table::cluster::seen_runs::SeenRuns;
+use slimfaas_table::wake::Wake;
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 
@@ -15,19 +28,6 @@ use super::executor::{self, CATCH_UP_TIMEOUT, RetryLater, propose, spec_of};
 use super::handle::{JobStats, Jobs};
 use super::resolve::{Requester, resolve, resolve_configured};
 use super::trace::span_of;
-use crate::clock::{self, Instant, Tick};
-use crate::cluster::Cluster;
-use crate::cluster::jobs::{ClusterJobs, RunName};
-use crate::cluster::seen_runs::SeenRuns;
-use crate::drain;
-use crate::model::function::FunctionId;
-use crate::model::spec::Dependency;
-use crate::proxy::wake::Wake;
-use crate::state::jobs::command::JobCommand;
-use crate::state::jobs::plan::{JobsView, RunPhase};
-use crate::state::queue::element::RequestId;
-use crate::store::{Role, Store, StoreError};
-use crate::table::Table;
 
 /// Pause after a failure of the store.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::ApiDocumentPath;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::workers;
+use slimfaas_store::state::documents::{DocumentCommand, DocumentPart, PART_BYTES};
+use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::{Store, StoreError};
+use slimfaas_table::view::Function;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::ApiDocuments;
 use super::fetch::{self, FetchError};
-use crate::clock::{self, Instant};
-use crate::model::function::FunctionId;
-use crate::model::spec::ApiDocumentPath;
-use crate::model::stats::BudgetState;
-use crate::state::documents::{DocumentCommand, DocumentPart, PART_BYTES};
-use crate::state::queue::command::{Command, Reply};
-use crate::store::{Store, StoreError};
-use crate::table::view::Function;
-use crate::workers;
 
 /// Functions that are asked at once.
 const AT_ONCE: usize = 4;

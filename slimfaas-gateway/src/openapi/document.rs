@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use slimfaas_model::path;
 
 use super::convert;
 use super::parts::{ComponentId, METHODS, Object, Part, SECTIONS, walk};
-use crate::model::path;
 
 /// What a function answers instead of a usable document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -8,13 +8,13 @@ use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
+use slimfaas_runtime::net;
+use slimfaas_table::view::Endpoint;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::document::{self, ApiDocument, Unusable};
-use crate::model::spec::{ApiDocumentPath, UpstreamProtocol};
-use crate::net;
-use crate::table::view::Endpoint;
 
 /// For all paths of one function.
 const TIMEOUT: Duration = Duration::from_secs(5);

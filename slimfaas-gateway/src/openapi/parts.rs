@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
-
-use crate::model::percent;
+use slimfaas_model::percent;
 
 pub(super) type Object = Map<String, Value>;
 

@@ -10,20 +10,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::bodies::{Bodies, StoredBody, Upload, UploadError};
-use crate::budget::body::{BodyBudget, BodyGrant, Buffer};
-use crate::budget::{Budget, Exhausted};
-use crate::clock;
-use crate::model::function::FunctionId;
-use crate::model::spec::CallPolicy;
-use crate::model::stats::{AsyncStats, BudgetState};
-use crate::proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX};
-use crate::proxy::rejection::Rejection;
-use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
-use crate::state::queue::element::{Policy, RETRIES_MAX, RequestId, RequestLocation};
-use crate::state::queue::request::{BodyFile, QueuedBody};
-use crate::store::{Store, StoreError};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{BodyFile, QueuedBody};
+use slimfaas_model::spec::CallPolicy;
+use slimfaas_model::stats::{AsyncStats, BudgetState};
+use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
+use slimfaas_proxy::budget::{Budget, Exhausted};
+use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX};
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_runtime::clock;
+use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
+use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
+use slimfaas_store::state::queue::element::{Policy, RETRIES_MAX, RequestLocation};
+use slimfaas_store::{Store, StoreError};
 
 /// For a majority to have a request on its disks. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ struct IntakeShared {
     body_bytes: u64,
     /// Received bytes of bodies that are not stored yet.
     uploading: Arc<BodyBudget>,
-    /// The limit of [`crate::budget::body::BodyMemory`].
+    /// The limit of [`slimfaas_proxy::budget::body::BodyMemory`].
     memory_bytes: u64,
     /// Makes ids unpredictable: keyed at random in each process.
     entropy: RandomState,

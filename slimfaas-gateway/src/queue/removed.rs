@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{self, Instant};
-use crate::model::function::FunctionId;
-use crate::state::queue::command::{Command, Reply};
-use crate::store::{Store, StoreError};
-use crate::table::Table;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::{Store, StoreError};
+use slimfaas_table::Table;
 
 /// A function that is deployed again within this time gets its calls. Runs of removed jobs are kept as long.
 const EXPIRE_AFTER: Duration = Duration::from_secs(24 * 3600);

@@ -6,25 +6,25 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, Request, request};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{BodyFile, QueuedBody, StoredRequest};
+use slimfaas_model::spec::ParallelLimits;
+use slimfaas_model::stats::AsyncStats;
+use slimfaas_proxy::deliver::{Content, Delivered, Delivery};
+use slimfaas_proxy::enqueue::{ELEMENT_ID, TRY_NUMBER};
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::drain;
+use slimfaas_store::bodies::{Bodies, Missing};
+use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::queue::element::AttemptEnd;
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::{AssignedRequest, Effect, Effects, Store, StoreError};
+use slimfaas_table::Table;
+use slimfaas_table::view::Function;
+use slimfaas_table::wake::Wake;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
-
-use crate::bodies::{Bodies, Missing};
-use crate::clock::{self, Tick};
-use crate::drain;
-use crate::model::function::FunctionId;
-use crate::model::spec::ParallelLimits;
-use crate::model::stats::AsyncStats;
-use crate::proxy::deliver::{Content, Delivered, Delivery};
-use crate::proxy::enqueue::{ELEMENT_ID, TRY_NUMBER};
-use crate::proxy::wake::Wake;
-use crate::state::queue::command::Command;
-use crate::state::queue::element::{AttemptEnd, RequestId};
-use crate::state::queue::function::FunctionQueue;
-use crate::state::queue::request::{BodyFile, QueuedBody, StoredRequest};
-use crate::store::{AssignedRequest, Effect, Effects, Store, StoreError};
-use crate::table::Table;
-use crate::table::view::Function;
 
 /// For one proposal, which is repeated until its outcome is known.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -384,7 +384,7 @@ async fn propose_once(store: &Store, command: Command) {
 /// The request as it is sent; `None` if the stored one is not valid.
 fn head_and_body(
     stored: StoredRequest,
-    assignment: &crate::state::queue::command::Assignment,
+    assignment: &slimfaas_store::state::queue::command::Assignment,
 ) -> Option<(request::Parts, QueuedBody)> {
     let mut request = Request::builder().method(stored.method.as_str()).uri(stored.path_and_query).body(()).ok()?;
     let headers = request.headers_mut();

@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_gateway::cluster::kube::{KubeCluster, KubeOptions};
-use slimfaas_gateway::config::url_template::UrlTemplate;
-use slimfaas_gateway::drain;
-use slimfaas_gateway::model::caller::Caller;
-use slimfaas_gateway::model::function::FunctionId;
-use slimfaas_gateway::readiness::Readiness;
-use slimfaas_gateway::table::{CallerIndex, Table};
+use slimfaas_cluster::kube::{KubeCluster, KubeOptions};
+use slimfaas_config::url_template::UrlTemplate;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::drain;
+use slimfaas_runtime::readiness::Readiness;
+use slimfaas_table::{CallerIndex, Table};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::process::Scratch;
 

@@ -24,13 +24,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
+use image::ImageName;
+use layout::{ClusterDir, ClusterNode, NODES_MAX};
 use xtask::cargo::{Build, cargo, target_dir};
 use xtask::interrupts;
 use xtask::packages::path_variable;
 use xtask::terminal::{Colour, exit_code, failure, line, paint, progress};
-
-use image::ImageName;
-use layout::{ClusterDir, ClusterNode, NODES_MAX};
 
 /// For a stopped process to end by itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::config::annotations;
+use slimfaas_config::annotations;
 
 // One annotation a line: `Schedule={"TimeZoneID": …}`.
 fuzz_target!(|text: &str| {

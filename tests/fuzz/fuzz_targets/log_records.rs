@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::state::entry::{Batch, decode_entry, encode_entry};
+use slimfaas_store::state::entry::{Batch, decode_entry, encode_entry};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok((now_ms, batches)) = decode_entry(Bytes::copy_from_slice(bytes)) {

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::model::path::{PathPrefix, RequestPath};
+use slimfaas_model::path::{PathPrefix, RequestPath};
 
 fuzz_target!(|text: &str| {
     // What hyper accepts in a request's target.

@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| slimfaas_gateway::peer::read_frames(bytes));
+fuzz_target!(|bytes: &[u8]| slimfaas_peer::read_frames(bytes));

@@ -6,10 +6,10 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use http::uri::PathAndQuery;
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::proxy::direct::plain::PlainRequest;
-use slimfaas_gateway::proxy::router::{Route, route};
-use slimfaas_gateway::proxy::upstream::{prepare, write_request};
-use slimfaas_gateway::state::queue::request::{QueuedBody, StoredRequest};
+use slimfaas_proxy::direct::plain::PlainRequest;
+use slimfaas_proxy::router::{Route, route};
+use slimfaas_proxy::upstream::{prepare, write_request};
+use slimfaas_model::request::{QueuedBody, StoredRequest};
 
 fuzz_target!(|input: &[u8]| {
     let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("function:8080"));

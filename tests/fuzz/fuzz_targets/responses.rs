@@ -5,9 +5,9 @@
 use bytes::{Buf as _, BytesMut};
 use http::{Method, StatusCode};
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::proxy::direct::plain::write_response;
-use slimfaas_gateway::proxy::upstream::headers::prepare_response;
-use slimfaas_gateway::proxy::upstream::message::{BodyFraming, BodyPart, read_response};
+use slimfaas_proxy::direct::plain::write_response;
+use slimfaas_proxy::upstream::headers::prepare_response;
+use slimfaas_proxy::upstream::message::{BodyFraming, BodyPart, read_response};
 
 fuzz_target!(|input: &[u8]| {
     let Some((first, input)) = input.split_first() else { return };

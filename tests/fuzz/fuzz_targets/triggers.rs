@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use slimfaas_gateway::scaler::triggers::samples::{Samples, ScrapeParser};
-use slimfaas_gateway::scaler::triggers::{eval, promql};
+use slimfaas_scaler::triggers::samples::{Samples, ScrapeParser};
+use slimfaas_scaler::triggers::{eval, promql};
 
 const LOOK_BACK: Duration = Duration::from_secs(15);
 

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::Rng;
-use slimfaas_gateway::store::{StorageBackend, StoreBackend};
+use slimfaas_store::{StorageBackend, StoreBackend};
 
 use crate::rng::SharedRng;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use slimfaas_gateway::proxy::deliver::{Content, Delivered, Deliveries, Delivery};
-use slimfaas_gateway::proxy::enqueue::ELEMENT_ID;
-use slimfaas_gateway::state::queue::element::RequestId;
+use slimfaas_model::id::RequestId;
+use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery};
+use slimfaas_proxy::enqueue::ELEMENT_ID;
 use tokio::task::JoinSet;
 
 use crate::journal::{Event, Journal};

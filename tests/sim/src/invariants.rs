@@ -12,11 +12,12 @@ mod runs;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_gateway::state::codec::Codec;
-use slimfaas_gateway::state::queue::element::{QueuedRequest, RequestId, RequestPhase};
-use slimfaas_gateway::state::queue::function::FunctionQueue;
-use slimfaas_gateway::state::tables::{StateTable, TableReader};
-use slimfaas_gateway::store::Role;
+use slimfaas_model::codec::Codec;
+use slimfaas_model::id::RequestId;
+use slimfaas_store::Role;
+use slimfaas_store::state::queue::element::{QueuedRequest, RequestPhase};
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::state::tables::{StateTable, TableReader};
 
 use crate::journal::Event;
 use crate::node::Node;

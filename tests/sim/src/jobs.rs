@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use slimfaas_gateway::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
-use slimfaas_gateway::cluster::logs::LogStream;
-use slimfaas_gateway::cluster::seen_runs::{SeenRun, SeenRuns};
-use slimfaas_gateway::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
-use slimfaas_gateway::config::jobs::configured;
-use slimfaas_gateway::model::function::FunctionId;
-use slimfaas_gateway::model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
-use slimfaas_gateway::model::spec::Dependency;
-use slimfaas_gateway::state::queue::element::RequestId;
+use slimfaas_config::jobs::configured;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
+use slimfaas_model::spec::Dependency;
+use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_table::cluster::logs::LogStream;
+use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
+use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use tokio::sync::watch;
 
 use crate::journal::{Event, Journal};

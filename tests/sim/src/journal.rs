@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use slimfaas_gateway::proxy::deliver::Delivered;
-use slimfaas_gateway::state::queue::command::{Assignment, Reply};
-use slimfaas_gateway::state::queue::element::RequestId;
-use slimfaas_gateway::store::StoreError;
+use slimfaas_model::id::RequestId;
+use slimfaas_proxy::deliver::Delivered;
+use slimfaas_store::StoreError;
+use slimfaas_store::state::queue::command::{Assignment, Reply};
 
 #[derive(Clone, Debug)]
 pub enum Event {

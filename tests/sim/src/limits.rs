@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use slimfaas_gateway::clock::Tick;
 use slimfaas_gateway::concurrency_limit::{Asked, ConcurrencyLimiter, Exchanges};
-use slimfaas_gateway::drain;
-use slimfaas_gateway::model::address::Address;
-use slimfaas_gateway::model::function::{FunctionId, WorkloadKind};
-use slimfaas_gateway::model::peer::Peer;
-use slimfaas_gateway::model::spec::{FunctionSpec, ParallelLimits};
-use slimfaas_gateway::peer::{CallError, Lost, NotDone, PeerService};
-use slimfaas_gateway::proxy::slot;
-use slimfaas_gateway::table::view::{Pod, PodState};
-use slimfaas_gateway::table::{FunctionReport, Table};
+use slimfaas_model::address::Address;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::peer::Peer;
+use slimfaas_model::spec::{FunctionSpec, ParallelLimits};
+use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
+use slimfaas_proxy::slot;
+use slimfaas_runtime::clock::Tick;
+use slimfaas_runtime::drain;
+use slimfaas_table::view::{Pod, PodState};
+use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

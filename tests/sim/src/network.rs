@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use slimfaas_gateway::store::transport::{Calling, Lane, Transport, TransportError};
+use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
 use tokio::sync::oneshot;
 
 use crate::rng::SharedRng;

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_gateway::proxy::deliver::Delivered;
-use slimfaas_gateway::state::queue::command::Reply;
-use slimfaas_gateway::state::queue::element::{PeerRun, RequestId};
-use slimfaas_gateway::store::StoreError;
+use slimfaas_model::id::RequestId;
+use slimfaas_proxy::deliver::Delivered;
+use slimfaas_store::StoreError;
+use slimfaas_store::state::queue::command::Reply;
+use slimfaas_store::state::queue::element::PeerRun;
 
 use crate::journal::Event;
 use crate::workload::{Operation, What};

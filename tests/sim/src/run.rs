@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use slimfaas_store::state::queue::command::{Command, QueueQuota};
+
 use crate::faults::{Fault, Faults};
 use crate::invariants::Violation;
 pub use crate::trace::Fingerprint;
 use crate::trace::Trace;
 use crate::workload::{FUNCTIONS, id};
 use crate::world::{Action, World, name_of};
-use slimfaas_gateway::state::queue::command::{Command, QueueQuota};
 
 /// For the first leader. A node that waits for absent peers takes half a minute.
 const FOUNDED_MS: u64 = 60_000;

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::Rng;
-use slimfaas_gateway::model::address::Address;
-use slimfaas_gateway::model::function::{FunctionId, WorkloadKind};
-use slimfaas_gateway::model::spec::{FunctionSpec, ParallelLimits};
-use slimfaas_gateway::state::jobs::command::{JobCommand, NewRun};
-use slimfaas_gateway::state::queue::command::{Command, Enqueue, QueueQuota};
-use slimfaas_gateway::state::queue::element::{Policy, RequestId, RequestLocation};
-use slimfaas_gateway::state::queue::request::{QueuedBody, StoredHead};
-use slimfaas_gateway::table::FunctionReport;
-use slimfaas_gateway::table::view::{Pod, PodState};
+use slimfaas_model::address::Address;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::{QueuedBody, StoredHead};
+use slimfaas_model::spec::{FunctionSpec, ParallelLimits};
+use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
+use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
+use slimfaas_store::state::queue::element::{Policy, RequestLocation};
+use slimfaas_table::FunctionReport;
+use slimfaas_table::view::{Pod, PodState};
 
 use crate::jobs::JOB;
 use crate::node::body_of;

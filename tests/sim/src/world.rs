@@ -7,9 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use slimfaas_gateway::model::peer::{DesiredNodes, Peer};
-use slimfaas_gateway::state::jobs::plan::{JobRun, RunPhase};
-use slimfaas_gateway::store::Entropy;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_store::Entropy;
+use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
+use slimfaas_store::state::queue::command::Command;
 
 use crate::disk::{Crash, Disk};
 use crate::function::Functions;
@@ -23,7 +24,6 @@ use crate::rng::SharedRng;
 use crate::run::Planted;
 use crate::trace::Trace;
 use crate::workload::{self, FUNCTIONS, Operation, What, Workload};
-use slimfaas_gateway::state::queue::command::Command;
 
 /// The longest sync of a disk without a fault.
 const DISK_PACE_MS: u64 = 2;

@@ -2,16 +2,15 @@
 //! runs.
 
 use anyhow::{Result, anyhow, bail};
+use slimfaas_config::ClusterSource;
+use slimfaas_config::env::{self, Loaded};
 use slimfaas_gateway::app::{App, source};
-use slimfaas_gateway::config::ClusterSource;
-use slimfaas_gateway::config::env::{self, Loaded};
-use slimfaas_gateway::signal::Termination;
-use slimfaas_gateway::telemetry;
+use slimfaas_runtime::signal::Termination;
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> Result<()> {
     let Loaded { config, .. } = env::from_process()?;
-    telemetry::log::start(&config.log, false)?;
+    slimfaas_telemetry::log::start(&config.log, false)?;
     let ClusterSource::Fixed(functions) = &config.cluster else { bail!("it needs MOCK_KUBERNETES_FUNCTIONS") };
     let (mut source, _) = source::fixed(functions, &config).map_err(|problems| anyhow!("{problems:?}"))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use slimfaas_gateway::net::socket_options::{keep_syns, kernel_caller};
+use slimfaas_runtime::net::socket_options::{keep_syns, kernel_caller};
 use slimfaas_tests::forge;
 
 /// For what must come; what must not is waited for as long as a second SYN takes.

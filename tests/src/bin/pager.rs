@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, ensure};
-use slimfaas_gateway::agent::freezer::containers::Containers;
+use slimfaas_agent::freezer::containers::Containers;
 
 const BYTES: usize = 128 << 20;
 

@@ -30,9 +30,10 @@ pub(super) fn check(scenario: &str, history: &Path, dir: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_tests::process::Scratch;
+
     use super::*;
     use crate::crash::history::{Call, Event, Kind, write};
-    use slimfaas_tests::process::Scratch;
 
     const GOOD: &[(Kind, Call, &str, u16)] = &[
         (Kind::Invoke, Call::Enqueue, "a", 0),

@@ -6,6 +6,7 @@ mod table;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use scene::{PATH, Scene};
 use serde_json::{Value, json};
 use slimfaas_ebpf::contract::Key;
 use slimfaas_ebpf::identity::identity_of;
@@ -15,7 +16,6 @@ use slimfaas_tests::report;
 
 use super::cluster::wait;
 use super::fixture::{SALT, TAG_KEY};
-use scene::{PATH, Scene};
 
 const SOON: Duration = Duration::from_secs(60);
 /// For one agent to be killed and started again by its kubelet, with room.

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-
 use slimfaas_tests::report;
 
 use super::cluster::wait;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-
 use slimfaas_tests::report;
 
 use super::fixture::{Fixture, Install};

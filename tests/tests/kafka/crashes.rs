@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 

@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, Verdict};
 use slimfaas_ebpf::identity::{identity_of, namespace_of};
-use slimfaas_gateway::identity::table::IdentityPolicy;
-use slimfaas_gateway::identity::{digest, encode};
-use slimfaas_gateway::model::freeze::PodReport;
-use slimfaas_gateway::peer::key::KeySource;
-use slimfaas_gateway::peer::{CallKind, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture};
+use slimfaas_model::freeze::PodReport;
+use slimfaas_model::identity::table::IdentityPolicy;
+use slimfaas_model::identity::{digest, encode};
+use slimfaas_peer::key::KeySource;
+use slimfaas_peer::{CallKind, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture};
 use slimfaas_tests::api_server::ApiServer;
 use slimfaas_tests::process::{Scratch, Server, free_address};
 use slimfaas_tests::report;
@@ -65,7 +65,7 @@ fn start_gateway(key_file: &Path, policy: &Arc<Mutex<IdentityPolicy>>, freezing:
     node.register(CallKind::Freeze, Arc::<Freezing>::clone(freezing));
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let (_trigger, drain) = slimfaas_gateway::drain::channel();
+        let (_trigger, drain) = slimfaas_runtime::drain::channel();
         let membership = tokio::sync::watch::channel(Arc::from([])).1;
         runtime.block_on(node.run(membership, drain)).expect("the port serves");
     });

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
+use slimfaas_agent::capabilities::facts::Facts;
+use slimfaas_agent::desired::MapContents;
+use slimfaas_agent::kernel::{Kernel, LoadOptions};
+use slimfaas_agent::pins::Pins;
 use slimfaas_ebpf::contract::{
     GuardEntry, GuardFlags, GuardKey, Identity, IdentityEntry, IdentityFlags, Key, NamespaceId, TagKeys,
 };
-use slimfaas_gateway::agent::capabilities::facts::Facts;
-use slimfaas_gateway::agent::desired::MapContents;
-use slimfaas_gateway::agent::kernel::{Kernel, LoadOptions};
-use slimfaas_gateway::agent::pins::Pins;
 use slimfaas_tests::require::skip_or_fail;
 
 use super::actor::Actor;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use slimfaas_gateway::model::freeze::FreezeState;
+use slimfaas_model::freeze::FreezeState;
 use slimfaas_tests::api_server::pod;
 use slimfaas_tests::process::Server;
 use slimfaas_tests::report;

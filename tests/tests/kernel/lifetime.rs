@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use slimfaas_agent::kernel::attached_programs;
+use slimfaas_agent::pins::Pins;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags, Verdict};
-use slimfaas_gateway::agent::kernel::attached_programs;
-use slimfaas_gateway::agent::pins::Pins;
 use slimfaas_tests::process::Scratch;
 
 use super::actor::Actor;

@@ -3,8 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-
-use crate::proxy::rejection::Rejection;
+use slimfaas_proxy::rejection::Rejection;
 
 pub(super) struct JobRequest<T> {
     pub(super) request: T,
@@ -62,8 +61,9 @@ fn compare(path: &str, written: &Value, parsed: &Value, ignored: &mut Vec<String
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::job::{RunRequest, ScheduleRequest};
+
     use super::*;
-    use crate::model::job::{RunRequest, ScheduleRequest};
 
     #[test]
     fn reports_unknown_fields() {

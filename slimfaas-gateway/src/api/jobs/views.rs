@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use slimfaas_model::cron::Cron;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::job::{self, EnvVar, Resources, RunState, ScheduleRequest};
+use slimfaas_model::problem::Problem;
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_runtime::clock;
+use slimfaas_store::state::jobs::command::RunEnd;
+use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
+use slimfaas_table::cluster::jobs::RunName;
+use slimfaas_table::cluster::seen_runs::SeenRuns;
 
 use crate::api::unavailable;
-use crate::clock;
-use crate::cluster::jobs::RunName;
-use crate::cluster::seen_runs::SeenRuns;
 use crate::jobs::actions::in_order;
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::Jobs;
-use crate::model::cron::Cron;
-use crate::model::function::FunctionId;
-use crate::model::job::{self, EnvVar, Resources, RunState, ScheduleRequest};
-use crate::model::problem::Problem;
-use crate::proxy::rejection::Rejection;
-use crate::state::jobs::command::RunEnd;
-use crate::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
-use crate::state::queue::element::RequestId;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]

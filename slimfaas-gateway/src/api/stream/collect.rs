@@ -6,27 +6,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::Guard;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::Peer;
+use slimfaas_model::problem::Problem;
+use slimfaas_peer::activity::PeerSilence;
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_scaler::dependency_problems;
+use slimfaas_scaler::explain::FunctionState;
+use slimfaas_store::Store;
+use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_table::Table;
+use slimfaas_table::cluster::Cluster;
+use slimfaas_table::cluster::seen_runs::SeenRuns;
+use slimfaas_table::edges::{CallSource, Calls};
+use slimfaas_table::view::{Function, View};
 use tokio::sync::watch;
 
 use super::object::{Age, EdgeRow, FunctionRow, GatewayRow, QueueRow, Summary};
 use super::rates::{Covered, RecentCalls, RecentRequests, rounded};
 use crate::api::jobs::views::{self, JobStatus};
-use crate::clock::{self, Instant, Tick};
-use crate::cluster::Cluster;
-use crate::cluster::seen_runs::SeenRuns;
 use crate::history::{History, ReplicaStep};
 use crate::jobs::handle::Jobs;
-use crate::model::function::FunctionId;
-use crate::model::peer::Peer;
-use crate::model::problem::Problem;
-use crate::peer::activity::PeerSilence;
-use crate::scaler::dependency_problems;
-use crate::scaler::explain::FunctionState;
-use crate::state::queue::function::FunctionQueue;
-use crate::store::Store;
-use crate::table::Table;
-use crate::table::edges::{CallSource, Calls};
-use crate::table::view::{Function, View};
 
 /// Dependencies that are no functions change without a change of the table.
 const DEPENDENCIES_EVERY: Duration = Duration::from_secs(5);

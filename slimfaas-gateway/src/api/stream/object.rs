@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::schedule::Schedule;
+use slimfaas_model::spec::{CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
+use slimfaas_model::visibility::Visibility;
+use slimfaas_scaler::explain::Verdict;
+use slimfaas_table::start::StartReceipt;
+use slimfaas_table::view::{Function, Pod};
 
 use super::diff::Entry;
 use super::rates::RequestRates;
 use crate::api::jobs::views::JobStatus;
 use crate::history::ReplicaStep;
 use crate::history::shown::{self, ColdStartView, StepRow};
-use crate::model::function::FunctionId;
-use crate::model::problem::Problem;
-use crate::model::schedule::Schedule;
-use crate::model::spec::{CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
-use crate::model::visibility::Visibility;
-use crate::scaler::explain::Verdict;
-use crate::table::start::StartReceipt;
-use crate::table::view::{Function, Pod};
 
 /// What the original shows for a function without a limit.
 const PARALLEL_DEFAULT: u32 = 10;

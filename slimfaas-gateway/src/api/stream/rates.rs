@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::stats::BUCKETS_MICROS;
+use slimfaas_model::stats::BUCKETS_MICROS;
 
 /// After this time, what was counted has a weight of 1/e.
 const MEMORY: Duration = Duration::from_secs(30);

@@ -2,20 +2,20 @@ use std::net::Ipv4Addr;
 
 use http_body_util::BodyExt;
 use serde_json::Value;
+use slimfaas_cluster::fixed::FixedCluster;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::path::PathPrefix;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_model::visibility::{EventSubscription, PathRule};
+use slimfaas_scaler::explain::{FunctionState, Verdict};
+use slimfaas_table::view::{Address, Pod, PodState};
+use slimfaas_table::{FunctionReport, Table};
 
 use super::object::{Age, EdgeRow, GatewayRow, QueueRow, Summary};
 use super::rates::RequestRates;
 use super::*;
-use crate::cluster::fixed::FixedCluster;
 use crate::history::{History, ReplicaStep};
-use crate::model::function::{FunctionId, WorkloadKind};
-use crate::model::path::PathPrefix;
-use crate::model::problem::Problem;
-use crate::model::spec::{Dependency, FunctionSpec};
-use crate::model::visibility::{EventSubscription, PathRule};
-use crate::scaler::explain::{FunctionState, Verdict};
-use crate::table::view::{Address, Pod, PodState};
-use crate::table::{FunctionReport, Table};
 
 /// 2026-01-01, in milliseconds.
 const NOW: u64 = 1_767_225_600_000;

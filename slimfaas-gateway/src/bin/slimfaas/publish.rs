@@ -8,8 +8,8 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use http::{StatusCode, Uri};
 use serde_json::Value;
-use slimfaas_gateway::clock;
-use slimfaas_gateway::events::publisher::{self, CloudEvent};
+use slimfaas_proxy::events::publisher::{self, CloudEvent};
+use slimfaas_runtime::clock;
 use tokio::runtime::Runtime;
 
 use super::CliFailure;

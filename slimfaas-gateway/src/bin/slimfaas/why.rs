@@ -9,9 +9,9 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http::{HeaderValue, Request, StatusCode, Uri, header};
 use serde::Deserialize;
-use slimfaas_gateway::clock;
-use slimfaas_gateway::net::client;
-use slimfaas_gateway::scaler::explain::span;
+use slimfaas_runtime::clock;
+use slimfaas_runtime::net::client;
+use slimfaas_scaler::explain::span;
 use tokio::runtime::Runtime;
 
 use super::CliFailure;

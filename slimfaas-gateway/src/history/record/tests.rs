@@ -1,9 +1,10 @@
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_runtime::clock;
+use slimfaas_scaler::decide::Reason;
+use slimfaas_table::view::Pod;
+use slimfaas_table::{FunctionReport, Table};
+
 use super::*;
-use crate::clock;
-use crate::model::function::{FunctionId, WorkloadKind};
-use crate::scaler::decide::Reason;
-use crate::table::view::Pod;
-use crate::table::{FunctionReport, Table};
 
 /// One function and its record, while time passes.
 struct World {
@@ -36,7 +37,7 @@ impl World {
         self.report.replicas_requested = requested;
         let pod = |(number, state): (usize, &PodState)| Pod {
             name: format!("catalog-{number}").into(),
-            address: Some(crate::table::view::Address::Socket(([127, 0, 0, 1], 1).into())),
+            address: Some(slimfaas_table::view::Address::Socket(([127, 0, 0, 1], 1).into())),
             base_path: None,
             state: state.clone(),
             message: matches!(state, PodState::Failed(_)).then(|| "its process ended with exit code 1".into()),

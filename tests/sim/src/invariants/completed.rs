@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use slimfaas_gateway::state::queue::element::RequestId;
+use slimfaas_model::id::RequestId;
 
 use super::{Seen, Verdict, violated};
 use crate::journal::Event;

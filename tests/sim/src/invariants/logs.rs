@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_gateway::state::entry::decode_entry;
-use slimfaas_gateway::state::queue::command::Command;
-use slimfaas_gateway::state::snapshot::{Position, chunk_at};
-use slimfaas_gateway::state::tables::TableReader;
+use slimfaas_store::state::entry::decode_entry;
+use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::state::snapshot::{Position, chunk_at};
+use slimfaas_store::state::tables::TableReader;
 
 use super::{Seen, Verdict, violated};
 

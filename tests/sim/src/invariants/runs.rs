@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_gateway::state::entry::decode_entry;
-use slimfaas_gateway::state::jobs::command::JobCommand;
-use slimfaas_gateway::state::jobs::plan::{JobsView, RunPhase};
-use slimfaas_gateway::state::queue::command::Command;
-use slimfaas_gateway::state::queue::element::RequestId;
+use slimfaas_model::id::RequestId;
+use slimfaas_store::state::entry::decode_entry;
+use slimfaas_store::state::jobs::command::JobCommand;
+use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
+use slimfaas_store::state::queue::command::Command;
 
 use super::{Seen, Verdict, violated};
 use crate::journal::Event;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use slimfaas_gateway::scaler::demand::{Demand, DemandMemory, needed};
+use slimfaas_scaler::demand::{Demand, DemandMemory, needed};
 
 use crate::rng::SharedRng;
 use crate::scaling::replicas::{Autoscaler, GatewayCounts, Observation, REPLICAS_MAX};

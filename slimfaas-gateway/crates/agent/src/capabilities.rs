@@ -1,0 +1,282 @@
+//! Whether this kernel and this process can run the programs. The agent checks it at start, and `slimfaas-agent check`
+//! prints the report.
+//!
+//! `facts` reads files, [`CapabilityReport::of`] judges them. No program is loaded, so the report misses what only
+//! loading shows: a kernel without `CONFIG_CGROUP_BPF`, a seccomp filter, a security module.
+
+pub mod facts;
+pub mod kernel;
+pub mod mountinfo;
+
+use std::fmt;
+use std::path::Path;
+
+use facts::{FactError, Facts};
+use kernel::{HOOKS, KernelVersion, LOWEST_KERNEL};
+use mountinfo::Mount;
+use serde::Serialize;
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct CapabilityReport {
+    pub identity_can_run: bool,
+    pub findings: Vec<Requirement>,
+    pub hooks: Vec<HookState>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Requirement {
+    pub topic: &'static str,
+    pub state: FindingState,
+    /// What was found, or why it is unknown.
+    pub found: String,
+    pub reason: &'static str,
+    pub next_step: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FindingState {
+    Ok,
+    /// Identity works with restrictions.
+    Limited,
+    /// Identity does not work.
+    Missing,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct HookState {
+    #[serde(flatten)]
+    pub hook: &'static kernel::Hook,
+    /// `None`: the kernel's version is unknown.
+    pub available: Option<bool>,
+}
+
+impl CapabilityReport {
+    pub fn of(facts: &Facts) -> Self {
+        let version = facts.kernel_release.as_deref().ok().and_then(KernelVersion::parse);
+        let mut findings = vec![kernel_version(facts, version), bpf_syscall(facts)];
+        findings.extend(CAPABILITIES.map(|required| capability(required, facts)));
+        findings.extend([
+            user_namespace(facts),
+            cgroup_hierarchy(facts),
+            bpffs(facts),
+            kernel_btf(facts),
+            unprivileged_bpf(facts),
+            swap_space(facts),
+        ]);
+        Self {
+            identity_can_run: findings.iter().all(|finding| finding.state != FindingState::Missing),
+            findings,
+            hooks: HOOKS
+                .iter()
+                .map(|hook| HookState { hook, available: version.map(|version| version >= hook.since) })
+                .collect(),
+        }
+    }
+}
+
+impl Requirement {
+    /// `without` is the state if the requirement is not met.
+    const fn new(topic: &'static str, without: FindingState, reason: &'static str) -> Self {
+        Self { topic, state: without, found: String::new(), reason, next_step: None }
+    }
+
+    fn met(self, found: impl Into<String>) -> Self {
+        Self { state: FindingState::Ok, found: found.into(), ..self }
+    }
+
+    fn unmet(self, found: impl Into<String>, next_step: impl Into<String>) -> Self {
+        Self { found: found.into(), next_step: Some(next_step.into()), ..self }
+    }
+
+    fn unknown(self, error: &FactError) -> Self {
+        let next = "let the agent read this file: mount /proc and /sys into its container";
+        self.unmet(format!("unknown: {error}"), next)
+    }
+}
+
+fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement {
+    let reason = "the programs need the TCP header options of sock_ops, from Linux 5.10 on";
+    let requirement = Requirement::new("kernel version", FindingState::Missing, reason);
+    match (&facts.kernel_release, version) {
+        (Err(error), _) => requirement.unknown(error),
+        (Ok(release), Some(version)) if version >= LOWEST_KERNEL => requirement.met(release),
+        (Ok(release), Some(version)) => {
+            let lacks: Vec<&str> = HOOKS.iter().filter(|hook| hook.since > version).map(|hook| hook.name).collect();
+            let next =
+                format!("run this node with Linux {LOWEST_KERNEL} or later; a vendor's back-ports do not count here");
+            requirement.unmet(format!("{release}, which lacks {}", lacks.join(", ")), next)
+        }
+        (Ok(release), None) => {
+            let found = format!("{release:?}, which does not start with a version");
+            requirement.unmet(found, "report this kernel's release text")
+        }
+    }
+}
+
+fn bpf_syscall(facts: &Facts) -> Requirement {
+    let reason =
+        "loads programs and creates maps; a kernel that has it has the setting kernel.unprivileged_bpf_disabled";
+    let requirement = Requirement::new("bpf system call", FindingState::Missing, reason);
+    match &facts.unprivileged_bpf_disabled {
+        Ok(Some(_)) => requirement.met("present"),
+        Ok(None) => requirement.unmet("absent", "run a kernel built with CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF"),
+        Err(error) => requirement.unknown(error),
+    }
+}
+
+/// The predecessor of [`CAPABILITIES`], which still includes them.
+const CAP_SYS_ADMIN: u32 = 21;
+
+/// By name, bit in `CapEff`, and reason.
+const CAPABILITIES: [(&str, u32, &str); 3] = [
+    ("CAP_BPF", 39, "to load programs and to create maps"),
+    ("CAP_NET_ADMIN", 12, "to load programs of network types and to attach them to cgroups"),
+    ("CAP_PERFMON", 38, "without it the verifier rejects variable offsets (Spectre hardening)"),
+];
+
+fn capability((name, bit, reason): (&'static str, u32, &'static str), facts: &Facts) -> Requirement {
+    let requirement = Requirement::new(name, FindingState::Missing, reason);
+    match &facts.effective_capabilities {
+        Err(error) => requirement.unknown(error),
+        Ok(set) if set & (1 << bit) != 0 => requirement.met("effective"),
+        Ok(set) if set & (1 << CAP_SYS_ADMIN) != 0 => requirement.met("included in CAP_SYS_ADMIN"),
+        Ok(_) => {
+            let short = name.trim_start_matches("CAP_");
+            requirement
+                .unmet("not effective", format!("add {short} to the container's securityContext.capabilities.add"))
+        }
+    }
+}
+
+fn user_namespace(facts: &Facts) -> Requirement {
+    let reason = "the kernel honours BPF capabilities only in the initial one";
+    let requirement = Requirement::new("user namespace", FindingState::Missing, reason);
+    match &facts.is_initial_user_namespace {
+        Ok(true) => requirement.met("the initial one"),
+        Ok(false) => {
+            let next = "run the agent's pod without hostUsers: false, and not under a rootless runtime";
+            requirement.unmet("a nested one", next)
+        }
+        Err(error) => requirement.unknown(error),
+    }
+}
+
+fn cgroup_hierarchy(facts: &Facts) -> Requirement {
+    let reason = "the programs attach to the root of its hierarchy and so see every process of the node";
+    let requirement = Requirement::new("cgroup v2", FindingState::Missing, reason);
+    let mounts = match &facts.mounts {
+        Ok(mounts) => mounts,
+        Err(error) => return requirement.unknown(error),
+    };
+    if let Some(root) = facts.cgroup_roots.first() {
+        return requirement.met(format!("whole hierarchy at {}", root.display()));
+    }
+    let partial: Vec<String> =
+        mounts.iter().filter(|mount| mount.is_cgroup2()).map(|mount| mount.point.display().to_string()).collect();
+    if partial.is_empty() {
+        let next =
+            "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's into the agent's container";
+        requirement.unmet("not mounted", next)
+    } else {
+        let found = format!("only a part of the hierarchy at {}", partial.join(", "));
+        requirement.unmet(found, "mount the node's cgroup directory into the agent's container (hostPath)")
+    }
+}
+
+fn bpffs(facts: &Facts) -> Requirement {
+    let reason = "pinned there, programs and maps outlive the agent; otherwise enforcement ends with its process";
+    let requirement = Requirement::new("bpffs", FindingState::Limited, reason);
+    let mounts = match &facts.mounts {
+        Ok(mounts) => mounts,
+        Err(error) => return requirement.unknown(error),
+    };
+    let candidates: Vec<&Mount> = mounts.iter().filter(|mount| mount.is_bpffs()).collect();
+    match (candidates.iter().find(|mount| !mount.read_only), candidates.first()) {
+        (Some(writable), _) => requirement.met(format!("at {}", writable.point.display())),
+        (None, Some(read_only)) => {
+            let found = format!("read-only at {}", read_only.point.display());
+            requirement.unmet(found, "mount it writable into the agent's container")
+        }
+        (None, None) => {
+            let next = "mount it (mount -t bpf bpf /sys/fs/bpf), or mount the node's into the agent's container, outside \
+                        of /sys/fs, where AppArmor may deny writes";
+            requirement.unmet("not mounted", next)
+        }
+    }
+}
+
+fn kernel_btf(facts: &Facts) -> Requirement {
+    let reason = "describes the kernel's types; not required, since the programs use none of them";
+    Requirement::new("kernel BTF", FindingState::Ok, reason).met(match &facts.has_kernel_btf {
+        Ok(true) => format!("at /{}", facts::KERNEL_BTF),
+        Ok(false) => "absent".to_owned(),
+        Err(error) => format!("unknown: {error}"),
+    })
+}
+
+fn unprivileged_bpf(facts: &Facts) -> Requirement {
+    let reason = "hardening: the agent has capabilities, and other processes should not have access to BPF";
+    let requirement = Requirement::new("unprivileged BPF", FindingState::Limited, reason);
+    match &facts.unprivileged_bpf_disabled {
+        Ok(Some(0)) => {
+            let next = "set kernel.unprivileged_bpf_disabled to 1 or 2 on the node";
+            requirement.unmet("allowed for every process", next)
+        }
+        Ok(Some(value)) => requirement.met(format!("disabled ({value})")),
+        Ok(None) => requirement.met("no such setting"),
+        Err(error) => requirement.met(format!("unknown: {error}")),
+    }
+}
+
+fn swap_space(facts: &Facts) -> Requirement {
+    let reason = "takes the memory of frozen pods; not required, since they can keep it";
+    Requirement::new("swap space", FindingState::Ok, reason).met(match facts.swaps.as_deref() {
+        Ok([]) => "none: frozen pods keep their memory (see docs/freezing.md for zram)".to_owned(),
+        Ok(swaps) if swaps.iter().all(|swap| swap.contains("zram")) => swaps.join(", "),
+        Ok(swaps) => format!("{}; a disk must be encrypted, since it gets the pods' secrets", swaps.join(", ")),
+        Err(error) => format!("unknown: {error}"),
+    })
+}
+
+impl fmt::Display for CapabilityReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let can = if self.identity_can_run { "can run" } else { "cannot run" };
+        writeln!(
+            f,
+            "In-kernel identity {can} on this node, according to its kernel version and this process's permissions.\n"
+        )?;
+        for finding in &self.findings {
+            let state = match finding.state {
+                FindingState::Ok => "ok",
+                FindingState::Limited => "limited",
+                FindingState::Missing => "missing",
+            };
+            writeln!(f, "{state:<8} {:<16} {}", finding.topic, finding.found)?;
+            if let Some(next) = &finding.next_step {
+                writeln!(f, "{:<8} why: {}\n{:<8} next: {next}", "", finding.reason, "")?;
+            }
+        }
+        writeln!(f, "\nLinux has what the programs use since:")?;
+        for state in &self.hooks {
+            let here = match state.available {
+                Some(true) => "here",
+                Some(false) => "not here",
+                None => "unknown",
+            };
+            let since = state.hook.since.to_string();
+            writeln!(f, "{since:<5} {} ({here}): {}", state.hook.name, state.hook.purpose)?;
+        }
+        writeln!(
+            f,
+            "\nNo program was loaded: CONFIG_CGROUP_BPF, seccomp filters and security modules were not checked."
+        )
+    }
+}
+
+pub fn check_this_machine() -> CapabilityReport {
+    CapabilityReport::of(&Facts::read(Path::new("/")))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,512 @@
+//! Freezes pods that are not in use, and thaws them when something arrives for them.
+//!
+//! `plan` decides for each pod, `containers` writes to the cgroups, `watchdog` thaws everything if the agent ends. The order
+//! that loses no request: count what arrives, freeze, look at the counters once more. A pod that clients keep connections to
+//! is not frozen, so every request to a frozen pod comes on a new connection, which thaws it.
+//!
+//! Runs on a thread of its own: a thaw waits for nothing else.
+
+mod clients;
+pub mod containers;
+pub mod plan;
+mod report;
+mod watchdog;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use futures::FutureExt;
+pub(crate) use report::follow_gateways;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use slimfaas_cluster::kube::node::NodePod;
+use slimfaas_model::freeze::{FreezeState, PodReport};
+use slimfaas_runtime::clock::{self, Instant};
+use tokio::sync::{mpsc, watch};
+pub use watchdog::watch as run_watchdog;
+
+use self::clients::Clients;
+use self::containers::Containers;
+use self::plan::{FreezePlan, FreezeTimes, Look, Step};
+use super::kernel::{ArrivalCounters, KernelError, ThawReports};
+use super::observed::{CgroupId, PodCgroup};
+
+/// Between two looks for signals to frozen processes, and for the watchdog.
+const SECOND: Duration = Duration::from_secs(1);
+/// After a failure, before the next attempt.
+const RETRY: Duration = Duration::from_secs(10);
+/// Failures that last longer make pods unfit, so that their functions stop: a watchdog that starts soon must not cost the
+/// memory of all frozen pods.
+const PASSING: Duration = Duration::from_secs(60);
+/// In the containers of a pod that is frozen. Looking for commands of the runtime reads a file for each process.
+const PROCESSES_MAX: usize = 1000;
+/// Between two looks whether the connections to a pod have been counted.
+const COUNTING: Duration = Duration::from_millis(5);
+
+/// Options of `slimfaas-agent run` for frozen pods.
+#[derive(Clone, Debug, clap::Args)]
+pub struct FreezeOptions {
+    /// Directory that is shared with `slimfaas-agent watchdog`. Without it, no pod is frozen
+    #[arg(long, env = "SLIMFAAS_WATCHDOG")]
+    pub watchdog: Option<PathBuf>,
+    /// Seconds for which nothing arrives for a pod before it is frozen. Longer than the heartbeats of what must run on
+    #[arg(long, env = "SLIMFAAS_FREEZE_QUIET_SECONDS", default_value = "90", value_parser = seconds)]
+    pub freeze_quiet_seconds: Duration,
+    /// Seconds before the memory of a frozen pod is paged out, if the node has swap space
+    #[arg(long, env = "SLIMFAAS_PAGE_OUT_SECONDS", default_value = "600", value_parser = seconds)]
+    pub page_out_seconds: Duration,
+}
+
+fn seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().map_err(|_not_a_number| "a number of seconds is expected".to_owned())?;
+    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+}
+
+/// The pods that may be frozen, by their UID.
+pub(crate) type Candidates = BTreeMap<Arc<str>, Candidate>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub(crate) pod: NodePod,
+    pub(crate) cgroup: PodCgroup,
+}
+
+type Uids = Arc<BTreeSet<Arc<str>>>;
+/// With the UIDs of the pods.
+type Reports = Arc<Vec<(Arc<str>, PodReport)>>;
+
+/// The thread that freezes and thaws. Dropping it thaws everything.
+pub(crate) struct Freezer {
+    candidates: watch::Sender<Arc<Candidates>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What the freezer exchanges with the gateways.
+pub(crate) struct Exchange {
+    /// Changes with the state of a pod.
+    pub(crate) reports: watch::Receiver<Reports>,
+    /// UIDs of pods that may be frozen now.
+    pub(crate) allowed: watch::Sender<Uids>,
+}
+
+impl Freezer {
+    /// Thaws what an earlier agent has left. `dir`: see [`FreezeOptions::watchdog`].
+    pub(crate) fn start(
+        root: PathBuf,
+        dir: &Path,
+        options: &FreezeOptions,
+        (counters, thaws): (ArrivalCounters, ThawReports),
+    ) -> io::Result<(Self, Exchange)> {
+        let lock = watchdog::lock_as_agent(dir)?;
+        let left = containers::thaw_all(&root)?;
+        if left > 0 {
+            tracing::warn!(containers = left, "thawed containers of an earlier agent");
+        }
+        let (candidates, followed) = watch::channel(Arc::default());
+        let (allow, allowed) = watch::channel(Arc::default());
+        let (report, reports) = watch::channel(Arc::default());
+        let worker = Worker {
+            counters,
+            followed,
+            allowed,
+            report,
+            watchdog: dir.to_owned(),
+            is_watched: watchdog::is_running(dir),
+            watched: clock::now(),
+            settings: Settings {
+                proc: PathBuf::from("/proc"),
+                times: FreezeTimes { quiet: options.freeze_quiet_seconds, page_out: options.page_out_seconds },
+            },
+            pods: BTreeMap::new(),
+            looked: clock::now(),
+        };
+        let thaws = listen(thaws)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let run = move || {
+            runtime.block_on(worker.run(thaws));
+            // The watchdog acts once this is dropped, and finds nothing to do.
+            drop(lock);
+        };
+        let thread = std::thread::Builder::new().name("freezer".to_owned()).spawn(run)?;
+        Ok((Self { candidates, thread: Some(thread) }, Exchange { reports, allowed: allow }))
+    }
+
+    pub(crate) fn follow(&self, candidates: Candidates) {
+        self.candidates.send_if_modified(|known| {
+            let has_changed = **known != candidates;
+            if has_changed {
+                *known = Arc::new(candidates);
+            }
+            has_changed
+        });
+    }
+}
+
+impl Drop for Freezer {
+    fn drop(&mut self) {
+        let (ended, _) = watch::channel(Arc::default());
+        drop(std::mem::replace(&mut self.candidates, ended));
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the freezer has failed; the watchdog thaws the pods");
+        }
+    }
+}
+
+/// Passes the kernel's reports on, until the receiver is gone.
+fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<CgroupId>> {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    let wait = move || {
+        let timeout = Timespec { tv_sec: 1, tv_nsec: 0 };
+        while !sender.is_closed() {
+            let mut ready = [PollFd::new(&reports, PollFlags::IN)];
+            if let Err(error) = rustix::event::poll(&mut ready, Some(&timeout)) {
+                // The worker looks at the counters all the same.
+                return tracing::error!(%error, "failed to wait for reports of the kernel; thaws take up to 100 ms");
+            }
+            while let Some(cgroup) = reports.next() {
+                let cgroup = CgroupId::from_ne_bytes(cgroup[..].try_into().unwrap_or_default());
+                // If the receiver is gone, the loop ends.
+                let _unneeded = sender.send(cgroup);
+            }
+        }
+    };
+    std::thread::Builder::new().name("thaws".to_owned()).spawn(wait)?;
+    Ok(receiver)
+}
+
+struct Worker {
+    counters: ArrivalCounters,
+    followed: watch::Receiver<Arc<Candidates>>,
+    allowed: watch::Receiver<Uids>,
+    report: watch::Sender<Reports>,
+    watchdog: PathBuf,
+    is_watched: bool,
+    /// When the watchdog was last seen, or this agent started.
+    watched: Instant,
+    settings: Settings,
+    pods: BTreeMap<Arc<str>, Pod>,
+    /// For signals and for the watchdog.
+    looked: Instant,
+}
+
+struct Settings {
+    /// The node's procfs.
+    proc: PathBuf,
+    times: FreezeTimes,
+}
+
+struct Pod {
+    candidate: Candidate,
+    /// Why it cannot be frozen as long as it does not change.
+    obstacle: Option<&'static str>,
+    /// Why the last attempts failed, and since when.
+    failure: Option<(String, Instant)>,
+    /// The last attempt to thaw it failed.
+    is_stuck: bool,
+    containers: Option<Arc<Containers>>,
+    /// The processes of its containers when no command was executed there.
+    own_processes: Vec<u32>,
+    clients: Clients,
+    plan: FreezePlan,
+    due: Instant,
+    page_out: Option<PageOut>,
+}
+
+/// A page-out on a thread of its own.
+struct PageOut {
+    end: Arc<AtomicBool>,
+    task: tokio::task::JoinHandle<io::Result<bool>>,
+}
+
+impl Worker {
+    /// Runs until the sender of candidates is gone, and then thaws all pods.
+    async fn run(mut self, mut thaws: mpsc::UnboundedReceiver<CgroupId>) {
+        loop {
+            let pods = self.pods.values().filter(|pod| pod.obstacle.is_none());
+            let due = pods.map(|pod| pod.due).chain([self.looked + SECOND]).min();
+            tokio::select! {
+                biased; // what somebody waits for first
+                Some(cgroup) = thaws.recv() => {
+                    self.pods.values_mut().filter(|pod| pod.candidate.cgroup.id == cgroup).for_each(Pod::hurry);
+                }
+                changed = self.followed.changed() => {
+                    if changed.is_err() {
+                        break;
+                    }
+                    self.follow();
+                }
+                // If the sender is gone, so is the other one.
+                Ok(()) = self.allowed.changed() => self.pods.values_mut().for_each(Pod::hurry),
+                () = clock::until(due) => {}
+            }
+            if clock::now() >= self.looked + SECOND {
+                self.look_around();
+            }
+            self.step_all();
+        }
+        self.pods.values_mut().for_each(Pod::thaw);
+    }
+
+    fn follow(&mut self) {
+        let candidates = Arc::clone(&self.followed.borrow_and_update());
+        let is_gone = |uid: &Arc<str>, pod: &mut Pod| candidates.get(uid) != Some(&pod.candidate);
+        for (_, mut pod) in self.pods.extract_if(.., is_gone) {
+            pod.thaw();
+            if let Err(error) = self.counters.forget(pod.candidate.cgroup.id) {
+                tracing::warn!(%error, "failed to stop counting what arrives for a pod");
+            }
+        }
+        for (uid, candidate) in candidates.iter() {
+            if !self.pods.contains_key(uid) {
+                self.pods.insert(Arc::clone(uid), Pod::new(candidate.clone()));
+            }
+        }
+    }
+
+    /// Looks for what no packet reports.
+    fn look_around(&mut self) {
+        self.looked = clock::now();
+        let was_watched = std::mem::replace(&mut self.is_watched, watchdog::is_running(&self.watchdog));
+        match (was_watched, self.is_watched) {
+            (true, false) => tracing::warn!("the watchdog has ended; no pod is frozen until it is back"),
+            (false, true) => tracing::info!("the watchdog runs; pods may be frozen"),
+            _ => {}
+        }
+        if self.is_watched {
+            self.watched = self.looked;
+        }
+        self.pods.values_mut().filter(|pod| pod.is_stuck).for_each(Pod::thaw);
+        for pod in self.pods.values_mut().filter(|pod| pod.plan.is_frozen()) {
+            let processes = pod.containers.as_ref().map(|containers| containers.first_processes()).unwrap_or_default();
+            if processes.into_iter().any(|process| containers::is_being_ended(&self.settings.proc, process)) {
+                tracing::info!(pod = %pod.candidate.pod.name, "thawed, since its node ends it");
+                pod.thaw();
+                pod.obstacle = Some("it is being ended");
+            }
+        }
+    }
+
+    fn step_all(&mut self) {
+        let allowed = Arc::clone(&self.allowed.borrow());
+        for (uid, pod) in &mut self.pods {
+            pod.follow_page_out();
+            if pod.due > clock::now() || pod.obstacle.is_some() {
+                continue;
+            }
+            let may_freeze = self.is_watched && allowed.contains(uid);
+            match pod.step(&mut self.counters, may_freeze, &self.settings) {
+                Ok(()) => pod.failure = None,
+                Err(error) => pod.failed(&error),
+            }
+        }
+        let is_watched = self.is_watched || clock::now() < self.watched + PASSING;
+        let reports: Vec<_> = self.pods.iter().map(|(uid, pod)| (Arc::clone(uid), pod.report(is_watched))).collect();
+        self.report.send_if_modified(|known| {
+            let has_changed = **known != reports;
+            if has_changed {
+                *known = Arc::new(reports);
+            }
+            has_changed
+        });
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum FreezeError {
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+    #[error("the agent cannot use its cgroup: {0}")]
+    Cgroup(#[from] io::Error),
+    #[error("the agent does not see its processes: it needs hostPID")]
+    Hidden,
+    #[error("it has more than {PROCESSES_MAX} processes")]
+    Processes,
+}
+
+impl Pod {
+    fn new(candidate: Candidate) -> Self {
+        let obstacle = candidate.pod.freezable.as_ref().and_then(|freezable| freezable.obstacle);
+        Self {
+            candidate,
+            obstacle,
+            failure: None,
+            is_stuck: false,
+            containers: None,
+            own_processes: Vec::new(),
+            clients: Clients::default(),
+            plan: FreezePlan::default(),
+            due: clock::now(),
+            page_out: None,
+        }
+    }
+
+    /// Its containers, whose arrivals are counted from the first time on.
+    fn find(&mut self, counters: &mut ArrivalCounters) -> Result<Arc<Containers>, FreezeError> {
+        if let Some(containers) = &self.containers {
+            return Ok(Arc::clone(containers));
+        }
+        let ids = self.candidate.pod.freezable.as_ref().map(|freezable| freezable.containers.as_slice());
+        let containers = Containers::find(&self.candidate.cgroup.path, ids.unwrap_or_default())?;
+        if containers.first_processes().is_empty() {
+            return Err(FreezeError::Hidden);
+        }
+        counters.follow(self.candidate.cgroup.id, &self.candidate.cgroup.path)?;
+        Ok(Arc::clone(self.containers.insert(Arc::new(containers))))
+    }
+
+    fn hurry(&mut self) {
+        self.due = clock::now();
+    }
+
+    fn failed(&mut self, error: &FreezeError) {
+        let now = clock::now();
+        let since = self.failure.take().map_or(now, |(_, since)| since);
+        if since == now {
+            tracing::warn!(%error, pod = %self.candidate.pod.name, "failed to freeze the pod; will retry");
+        }
+        self.thaw();
+        self.failure = Some((error.to_string(), since));
+        self.due = now + RETRY;
+    }
+
+    /// Does what the plan says until it says to wait.
+    fn step(
+        &mut self,
+        counters: &mut ArrivalCounters,
+        may_freeze: bool,
+        settings: &Settings,
+    ) -> Result<(), FreezeError> {
+        if self.plan.is_awake() && !may_freeze {
+            self.due = clock::now() + SECOND;
+            return Ok(());
+        }
+        let containers = self.find(counters)?;
+        loop {
+            let look = self.look(&containers, counters, &settings.proc)?;
+            let wait = match self.plan.step(look, may_freeze, settings.times) {
+                Step::Wait(time) => {
+                    if !self.plan.is_frozen() {
+                        // What was found holds between two visits only: while the pod is in use, clients may stay.
+                        self.clients = Clients::default();
+                    }
+                    time
+                }
+                Step::Thaw => {
+                    containers.thaw()?;
+                    self.end_page_out();
+                    continue;
+                }
+                Step::PageOut => {
+                    self.begin_page_out(&containers, &settings.proc);
+                    continue;
+                }
+                Step::Freeze => self.freeze(&containers, counters, look, settings)?,
+            };
+            self.due = clock::now() + wait;
+            return Ok(());
+        }
+    }
+
+    /// Returns when to look again.
+    fn freeze(
+        &mut self,
+        containers: &Containers,
+        counters: &mut ArrivalCounters,
+        before: Look,
+        settings: &Settings,
+    ) -> Result<Duration, FreezeError> {
+        let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
+        match self.clients.are_connected(&settings.proc, process)? {
+            None => return Ok(COUNTING),
+            Some(true) => {
+                return Ok(self.plan.disturbed(before, settings.times, Some("clients keep connections to it open")));
+            }
+            Some(false) => {}
+        }
+        counters.report_next(self.candidate.cgroup.id)?;
+        let has_stopped = containers.freeze()?;
+        let arrivals = counters.read(self.candidate.cgroup.id)?;
+        if has_stopped && arrivals == before.arrivals {
+            self.plan.frozen(clock::now(), arrivals, settings.times);
+            return Ok(Duration::ZERO);
+        }
+        containers.thaw()?;
+        let reason = (!has_stopped).then_some("one of its processes does not stop");
+        let look = self.look(containers, counters, &settings.proc)?;
+        let wait = self.plan.disturbed(look, settings.times, reason);
+        Ok(if has_stopped { wait } else { RETRY })
+    }
+
+    fn look(&mut self, containers: &Containers, counters: &ArrivalCounters, proc: &Path) -> Result<Look, FreezeError> {
+        let arrivals = counters.read(self.candidate.cgroup.id)?;
+        // Of a frozen pod this is not needed, and a thaw must not wait for it.
+        let busy = if self.plan.is_frozen() { Duration::ZERO } else { containers.busy()? };
+        let processes = containers.processes();
+        if processes.len() > PROCESSES_MAX {
+            return Err(FreezeError::Processes);
+        }
+        let has_command = processes != self.own_processes && containers.has_command(proc, &processes);
+        if !has_command {
+            self.own_processes = processes;
+        }
+        Ok(Look { at: clock::now(), arrivals, busy, has_command })
+    }
+
+    fn thaw(&mut self) {
+        self.end_page_out();
+        let thawed = self.containers.as_ref().map_or(Ok(()), |containers| containers.thaw());
+        self.is_stuck = thawed.is_err();
+        if let Err(error) = thawed {
+            tracing::error!(%error, pod = %self.candidate.pod.name, "failed to thaw the pod; will retry");
+        }
+        self.plan = FreezePlan::default();
+    }
+
+    fn begin_page_out(&mut self, containers: &Arc<Containers>, proc: &Path) {
+        if self.page_out.is_some() {
+            return;
+        }
+        let end = Arc::new(AtomicBool::new(false));
+        let (containers, proc, ending) = (Arc::clone(containers), proc.to_owned(), Arc::clone(&end));
+        let task = tokio::task::spawn_blocking(move || containers.page_out(&proc, &ending));
+        self.page_out = Some(PageOut { end, task });
+    }
+
+    fn end_page_out(&self) {
+        self.page_out.iter().for_each(|page_out| page_out.end.store(true, Ordering::Relaxed));
+    }
+
+    fn follow_page_out(&mut self) {
+        if !self.page_out.as_ref().is_some_and(|page_out| page_out.task.is_finished()) {
+            return;
+        }
+        match self.page_out.take().and_then(|page_out| page_out.task.now_or_never()) {
+            Some(Ok(Ok(is_out))) if is_out => self.plan.paged_out(),
+            Some(Ok(Err(error))) => {
+                tracing::warn!(%error, pod = %self.candidate.pod.name, "failed to page out the memory of a frozen pod");
+            }
+            _ => {}
+        }
+    }
+
+    fn report(&self, is_watched: bool) -> PodReport {
+        let owner = &self.candidate.pod.owner;
+        let lasting = self.failure.as_ref().filter(|(_, since)| clock::now() > *since + PASSING);
+        let unfit = match (self.obstacle, lasting) {
+            (Some(obstacle), _) => Some(obstacle),
+            (None, _) if !is_watched => Some("the agent's watchdog does not run"),
+            (None, failure) => failure.map(|(reason, _)| &**reason),
+        };
+        let state = unfit.map_or_else(|| self.plan.state(), |reason| FreezeState::Unfit(reason.to_owned()));
+        PodReport {
+            namespace: owner.namespace.to_string(),
+            function: owner.name.to_string(),
+            pod: self.candidate.pod.name.to_string(),
+            state,
+        }
+    }
+}

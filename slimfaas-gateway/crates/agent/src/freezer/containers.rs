@@ -1,0 +1,318 @@
+//! Freezes the containers of a pod and pages their memory out, by the files of their cgroups.
+//!
+//! Each container's own cgroup is frozen, and not the pod's: a container that is restarted has a new cgroup, and runs.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use slimfaas_runtime::clock;
+
+/// For all processes of a container to stop. One that waits for a device can take longer; then the pod is thawed.
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
+const FREEZE_LOOK: Duration = Duration::from_micros(100);
+/// Memory that is paged out at a time: between two steps, a thaw can end it.
+const STEP_MAX: u64 = 64 << 20;
+const STEP_MIN: u64 = 4 << 20;
+/// The part of the node's swap space that stays free.
+const SWAP_FREE_PART: u64 = 10;
+
+pub struct Containers {
+    /// Of the pod.
+    pod: PathBuf,
+    /// Of its containers.
+    cgroups: Vec<PathBuf>,
+}
+
+impl Containers {
+    /// The containers with these ids of the runtime. Fails if one of them is missing.
+    pub fn find(pod: &Path, ids: &[Arc<str>]) -> io::Result<Self> {
+        let mut cgroups = Vec::new();
+        for entry in fs::read_dir(pod)? {
+            let entry = entry?;
+            let name = entry.file_name().into_string().unwrap_or_default();
+            if ids.iter().any(|id| is_container(&name, id)) {
+                cgroups.push(entry.path());
+            }
+        }
+        if ids.is_empty() || cgroups.len() != ids.len() {
+            return Err(io::Error::other(format!("{} of {} containers have a cgroup", cgroups.len(), ids.len())));
+        }
+        Ok(Self { pod: pod.to_owned(), cgroups })
+    }
+
+    /// Stops all processes. False: one did not stop in time.
+    #[expect(clippy::disallowed_methods, reason = "on the freezer's own thread, for a moment")]
+    pub fn freeze(&self) -> io::Result<bool> {
+        self.cgroups.iter().try_for_each(|cgroup| fs::write(cgroup.join(FREEZE), "1"))?;
+        let deadline = clock::now() + FREEZE_TIMEOUT;
+        loop {
+            if self.cgroups.iter().all(|cgroup| is_frozen(cgroup)) {
+                return Ok(true);
+            }
+            if clock::now() > deadline {
+                return Ok(false);
+            }
+            std::thread::sleep(FREEZE_LOOK);
+        }
+    }
+
+    /// Tries all containers, and returns the first error. Containers that have ended are no error.
+    pub fn thaw(&self) -> io::Result<()> {
+        let mut result = Ok(());
+        for cgroup in &self.cgroups {
+            result = result.and(thaw(cgroup));
+        }
+        result
+    }
+
+    /// CPU time of all processes so far.
+    pub(super) fn busy(&self) -> io::Result<Duration> {
+        let text = fs::read_to_string(self.pod.join("cpu.stat"))?;
+        let micros = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+        micros.map(Duration::from_micros).ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
+    }
+
+    /// The first process of each container that can be seen from here.
+    pub(super) fn first_processes(&self) -> Vec<u32> {
+        let first = |cgroup: &PathBuf| processes_below(cgroup).into_iter().find(|process| *process > 0);
+        self.cgroups.iter().filter_map(first).collect()
+    }
+
+    /// All processes of the containers.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        self.cgroups.iter().flat_map(|cgroup| processes_below(cgroup)).collect()
+    }
+
+    /// Whether the runtime has started more of these processes than the containers' own first ones: `kubectl exec`, a
+    /// probe or a hook. The parent of such a process is not in the pod.
+    pub(super) fn has_command(&self, proc: &Path, processes: &[u32]) -> bool {
+        // Processes without a parent go to the sandbox if the containers share its process namespace.
+        let sandboxes = fs::read_dir(&self.pod).into_iter().flatten().flatten().map(|entry| entry.path());
+        // CRI-O's monitors are parents like a runtime outside the pod.
+        let is_monitor = |path: &Path| path.to_string_lossy().contains("conmon");
+        let others = sandboxes.filter(|path| path.is_dir() && !self.cgroups.contains(path) && !is_monitor(path));
+        let pod: BTreeSet<u32> =
+            others.flat_map(|cgroup| processes_below(&cgroup)).chain(processes.iter().copied()).collect();
+        let is_started_outside = |process: &&u32| parent(proc, **process).is_some_and(|parent| !pod.contains(&parent));
+        processes.iter().filter(is_started_outside).count() > self.cgroups.len()
+    }
+
+    /// Pages the memory of the frozen containers out, until `end` is set. Returns whether all of it is out that the kernel
+    /// gives.
+    pub fn page_out(&self, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+        self.cgroups.iter().try_fold(true, |all, cgroup| Ok(page_out(cgroup, proc, end)? && all))
+    }
+}
+
+const FREEZE: &str = "cgroup.freeze";
+
+/// Thaws the containers of all pods below `root`, and returns their number. They may have been about to be paged out, so
+/// their limit of swap space is taken back: running containers use none.
+pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
+    let mut thawed = 0;
+    for pod in crate::cgroups::find(root)?.pods.values() {
+        let containers = fs::read_dir(&pod.path).into_iter().flatten().flatten().map(|entry| entry.path());
+        for cgroup in containers {
+            let should_be_frozen = fs::read_to_string(cgroup.join(FREEZE)).is_ok_and(|text| text.trim() == "1");
+            if should_be_frozen {
+                take_swap_space_back(&cgroup);
+                thaw(&cgroup)?;
+                thawed += 1;
+            }
+        }
+    }
+    Ok(thawed)
+}
+
+fn thaw(cgroup: &Path) -> io::Result<()> {
+    match fs::write(cgroup.join(FREEZE), "0") {
+        Err(error) if error.kind() != io::ErrorKind::NotFound && error.raw_os_error() != Some(libc::ENODEV) => {
+            Err(error)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn take_swap_space_back(cgroup: &Path) {
+    for limit in swap_limits(cgroup) {
+        if fs::read_to_string(&limit).is_ok_and(|limit| limit.trim() == "max")
+            && let Err(error) = fs::write(&limit, "0")
+        {
+            tracing::warn!(%error, cgroup = %cgroup.display(), "failed to take swap space back from a container");
+        }
+    }
+}
+
+fn is_frozen(cgroup: &Path) -> bool {
+    fs::read_to_string(cgroup.join("cgroup.events")).is_ok_and(|text| text.lines().any(|line| line == "frozen 1"))
+}
+
+/// Runtimes name a container's cgroup by its id, with systemd as in `cri-containerd-<id>.scope`. CRI-O has a further one
+/// for its monitor, which must run on.
+fn is_container(name: &str, id: &str) -> bool {
+    let plain = name.strip_suffix(".scope").unwrap_or(name);
+    plain == id || plain.strip_suffix(id).is_some_and(|runtime| runtime.ends_with('-') && !runtime.contains("conmon"))
+}
+
+/// Some runtimes put the processes one level below.
+fn processes_below(cgroup: &Path) -> Vec<u32> {
+    let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+    if !text.is_empty() {
+        return text.lines().filter_map(|line| line.parse().ok()).collect();
+    }
+    let below = fs::read_dir(cgroup).into_iter().flatten().flatten().map(|entry| entry.path());
+    below.filter(|path| path.is_dir()).flat_map(|path| processes_below(&path)).collect()
+}
+
+fn parent(proc: &Path, process: u32) -> Option<u32> {
+    let text = fs::read_to_string(proc.join(format!("{process}/stat"))).ok()?;
+    // The name before it may contain anything.
+    text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Whether a process has a signal pending with which images ask to be ended. It can only notice that when it runs.
+pub(super) fn is_being_ended(proc: &Path, process: u32) -> bool {
+    /// SIGINT, SIGQUIT, SIGTERM, SIGWINCH and, of systemd, SIGRTMIN+3.
+    const ENDS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
+    let text = fs::read_to_string(proc.join(format!("{process}/status"))).unwrap_or_default();
+    let sets = text.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
+    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok()).any(|set| set & ENDS != 0)
+}
+
+fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+    let reclaim = cgroup.join("memory.reclaim");
+    if !reclaim.try_exists()? {
+        return page_out_v1(cgroup);
+    }
+    // The kubelet usually allows containers no swap space. What is out stays out until it is used.
+    let mut former = Vec::new();
+    for limit in swap_limits(cgroup) {
+        former.push((fs::read_to_string(&limit)?, limit));
+    }
+    let result = former.iter().try_for_each(|(_, limit)| fs::write(limit, "max"));
+    let result = result.and_then(|()| reclaim_all(&reclaim, proc, end));
+    for (limit, path) in former {
+        fs::write(path, limit.trim())?;
+    }
+    result
+}
+
+/// Of a container and of the cgroup below it in which some runtimes put its processes.
+fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
+    let below = fs::read_dir(cgroup).into_iter().flatten().flatten().map(|entry| entry.path());
+    let limits = [cgroup.to_owned()].into_iter().chain(below).map(|group| group.join("memory.swap.max"));
+    limits.filter(|limit| limit.is_file()).collect()
+}
+
+fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
+    // Memory without a file first: dropped program files would have to be read again. Since Linux 6.16.
+    let mut option = " swappiness=max";
+    let mut step = STEP_MAX;
+    while step >= STEP_MIN {
+        if end.load(Ordering::Relaxed) || !has_swap_space(proc)? {
+            return Ok(false);
+        }
+        match fs::write(reclaim, format!("{step}{option}")) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => step /= 2,
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && !option.is_empty() => option = "",
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(true)
+}
+
+/// On nodes whose memory controller is still of cgroup v1, beside the hierarchy of v2: all at once.
+fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
+    let below = |root: &Path| Some(root.parent()?.join("memory").join(cgroup.strip_prefix(root).ok()?));
+    let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
+    let roots = cgroup.ancestors().filter(|dir| !is_there(&dir.join("cgroup.type")));
+    let found = roots.filter_map(below).map(|twin| twin.join("memory.force_empty")).find(is_there);
+    let missing = || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
+    fs::write(found.ok_or_else(missing)?, "0").map(|()| true)
+}
+
+/// `proc`: the node's procfs.
+pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
+    let text = fs::read_to_string(proc.join("meminfo"))?;
+    let kib = |name: &str| {
+        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+        line.trim().split(' ').next()?.parse::<u64>().ok()
+    };
+    let (total, free) = (kib("SwapTotal:").unwrap_or(0), kib("SwapFree:").unwrap_or(0));
+    Ok(free > total / SWAP_FREE_PART)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_have_the_names_of_their_runtimes() {
+        for (name, expected) in [
+            ("abc", true),
+            ("cri-containerd-abc.scope", true),
+            ("crio-abc.scope", true),
+            ("crio-conmon-abc.scope", false),
+            ("cri-containerd-xabc.scope", false),
+            ("ab", false),
+        ] {
+            assert_eq!(is_container(name, "abc"), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn commands_of_the_runtime_are_noticed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |path: &str, text: &str| {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().expect("in a directory")).expect("a directory");
+            fs::write(path, text).expect("written");
+        };
+        for (cgroup, processes) in [("sandbox", "10\n"), ("main", "20\n21\n22\n"), ("side", "30\n")] {
+            write(&format!("pod/{cgroup}/cgroup.procs"), processes);
+        }
+        // A child, and one whose parent has ended.
+        for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
+            write(&format!("proc/{process}/stat"), &format!("{process} (a ) b) S {parent} 1 1"));
+        }
+        let pod = dir.path().join("pod");
+        let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
+        let has_command = || containers.has_command(&dir.path().join("proc"), &containers.processes());
+        assert!(!has_command());
+        write("pod/main/cgroup.procs", "20\n21\n22\n23\n");
+        write("proc/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
+        assert!(has_command());
+        // CRI-O's monitors may be in the pod.
+        write("pod/crio-conmon-main.scope/cgroup.procs", "5\n6\n");
+        assert!(has_command());
+    }
+
+    #[test]
+    fn pending_signals_are_seen() {
+        let proc = tempfile::tempdir().expect("a directory");
+        fs::create_dir(proc.path().join("7")).expect("a directory");
+        for (pending, expected) in [("0000000000004000", true), ("0000000000000004", true), ("0000000000010000", false)]
+        {
+            let text = format!("Name:\tjava\nSigPnd:\t0000000000000000\nShdPnd:\t{pending}\n");
+            fs::write(proc.path().join("7/status"), text).expect("written");
+            assert_eq!(is_being_ended(proc.path(), 7), expected);
+        }
+        assert!(!is_being_ended(proc.path(), 8));
+    }
+
+    #[test]
+    fn some_swap_space_stays_free() {
+        let proc = tempfile::tempdir().expect("a directory");
+        for (total, free, expected) in [(0, 0, false), (1000, 101, true), (1000, 100, false)] {
+            let text = format!("MemTotal: 9 kB\nSwapTotal:   {total} kB\nSwapFree:    {free} kB\n");
+            fs::write(proc.path().join("meminfo"), text).expect("written");
+            assert_eq!(has_swap_space(proc.path()).expect("readable"), expected, "{free} of {total}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their maps.
+
+mod arrivals;
+mod attach;
+mod error;
+mod links;
+mod maps;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+pub use arrivals::{ArrivalCounters, ThawReports};
+pub(crate) use attach::detach_pinned;
+use aya::programs::{CgroupSkb, CgroupSockAddr, CgroupSockopt, Program, SockOps};
+use aya::{Ebpf, EbpfLoader};
+use aya_log::EbpfLogger;
+pub use error::KernelError;
+pub use maps::{Forger, KernelCounters};
+use rustix::process::{Resource, Rlimit};
+use slimfaas_ebpf::contract::{map_names, program_names};
+
+use super::desired::{MapChange, MapContents};
+use super::pins::Pins;
+
+/// The maps that outlive the agent.
+const PINNED: [&str; 8] = [
+    map_names::CGROUPS,
+    map_names::KNOWN,
+    map_names::GUARDS,
+    map_names::EXCLUSIONS,
+    map_names::KEYS,
+    map_names::SOCKETS,
+    map_names::COUNTERS,
+    map_names::FORGERS,
+];
+
+/// A program's name, with its `enum bpf_attach_type`.
+type Attachment = (&'static str, u32);
+
+/// Attached to the root of the hierarchy.
+const EVERYWHERE: [Attachment; 4] = [
+    (program_names::SOCK_OPS, 3),
+    (program_names::CONNECT4, 10),
+    (program_names::CONNECT6, 11),
+    (program_names::GETSOCKOPT, 21),
+];
+/// Attached only to pods with a guarded port, since it runs for every packet.
+const GUARD: Attachment = (program_names::GUARD, 0);
+/// Attached only to pods that may be frozen.
+const ARRIVALS: Attachment = (program_names::ARRIVALS, 0);
+
+pub struct LoadOptions<'a> {
+    /// Built by `cargo xtask build-ebpf`.
+    pub object: &'a [u8],
+    /// Where to pin programs and maps. Without it they are removed when this process ends.
+    pub pins: Option<Pins>,
+    /// Also loads what `freezer` needs, which takes older kernels some seconds.
+    pub freezing: bool,
+}
+
+/// The loaded programs. Dropping it detaches what is not pinned.
+pub struct Kernel {
+    ebpf: Ebpf,
+    maps: maps::Maps,
+    /// Only if the programs were built with `--log`.
+    log: Option<EbpfLogger<ProgramLog>>,
+    links: links::CgroupLinks,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadedProgram {
+    pub name: &'static str,
+    /// Of 8 bytes each, after the verifier's changes.
+    pub instructions: u32,
+    /// Instructions that the verifier processed, over all paths; its limit is a million. `None` before Linux 5.16.
+    pub verified_instructions: Option<u32>,
+}
+
+impl Kernel {
+    /// Loads the programs without attaching them. With pins, the maps of an earlier agent are reused with their
+    /// contents.
+    pub fn load(options: LoadOptions<'_>) -> Result<Self, KernelError> {
+        // Before Linux 5.11 maps count as locked memory, which containers may have little of. If this fails, so does
+        // loading, with a better error.
+        let unlimited = Rlimit { current: None, maximum: None };
+        let _kept = rustix::process::setrlimit(Resource::Memlock, unlimited);
+        let mut loader = EbpfLoader::new();
+        // The programs use none of the kernel's types, so they load without its BTF.
+        loader.btf(None);
+        if let Some(pins) = &options.pins {
+            let dir = pins.maps()?;
+            for name in PINNED {
+                loader.map_pin_path(name, dir.join(name));
+            }
+        }
+        let mut ebpf = loader.load(options.object).map_err(KernelError::load)?;
+        for (name, _) in programs().chain(options.freezing.then_some(ARRIVALS)) {
+            let program = ebpf.program_mut(name).ok_or(KernelError::Missing(name))?;
+            load_program(program).map_err(|error| KernelError::program(name, "load", error))?;
+        }
+        let maps = maps::Maps::take(&mut ebpf)?;
+        let log = match EbpfLogger::init_with_logger(&mut ebpf, ProgramLog) {
+            Ok(logger) => Some(logger),
+            Err(aya_log::Error::MapNotFound) => None,
+            Err(error) => return Err(KernelError::Log(error.to_string())),
+        };
+        Ok(Self { ebpf, maps, log, links: links::CgroupLinks::new(options.pins) })
+    }
+
+    /// Attaches the guard to pods, as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
+    /// detaches the programs of an earlier agent. After an error the earlier programs stay, and the new ones are
+    /// removed.
+    pub fn attach(&mut self, root: &Path, guarded: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
+        self.guard(guarded).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
+            if let Err(error) = self.links.abandon() {
+                tracing::error!(%error, "failed to detach new programs; old and new are both attached");
+            }
+        })?;
+        self.links.remove_earlier()
+    }
+
+    fn attach_everywhere(&mut self, root: &Path) -> Result<(), KernelError> {
+        EVERYWHERE.into_iter().try_for_each(|attachment| {
+            let what = attachable(&self.ebpf, attachment)?;
+            self.links.add(what.name.to_owned(), what, root)
+        })
+    }
+
+    /// Attaches the guard to exactly these cgroups of pods, by inode number; skips those that no longer exist. Tries
+    /// all of them and returns the first error.
+    pub fn guard(&mut self, pods: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
+        let what = attachable(&self.ebpf, GUARD)?;
+        let beginning = format!("{}-", what.name);
+        let wanted: BTreeMap<String, &Path> =
+            pods.iter().map(|(id, path)| (format!("{beginning}{id}"), path.as_path())).collect();
+        let mut result = Ok(());
+        for (link, path) in &wanted {
+            if !self.links.has(link) {
+                result = result.and(self.links.add(link.clone(), what, path).or_else(KernelError::unless_gone));
+            }
+        }
+        for link in self.links.beginning_with(&beginning) {
+            if !wanted.contains_key(&link) {
+                let fail = |source| KernelError::Link { name: what.name, doing: "detach", source };
+                result = result.and(self.links.remove(&link).map_err(fail));
+            }
+        }
+        result
+    }
+
+    /// For pods that may be frozen; only once.
+    pub fn take_arrivals(&mut self) -> Result<(ArrivalCounters, ThawReports), KernelError> {
+        ArrivalCounters::take(&mut self.ebpf)
+    }
+
+    pub fn read(&self) -> Result<MapContents, KernelError> {
+        self.maps.read()
+    }
+
+    /// Applies changes in order. After an error, [`Kernel::read`] shows which ones took effect.
+    pub fn apply(&mut self, changes: &[MapChange]) -> Result<(), KernelError> {
+        changes.iter().try_for_each(|change| self.maps.apply(*change))
+    }
+
+    pub fn print_log(&mut self) {
+        self.log.iter_mut().for_each(EbpfLogger::flush);
+    }
+
+    pub fn counters(&self) -> Result<KernelCounters, KernelError> {
+        self.maps.counters()
+    }
+
+    pub fn forgers(&self) -> Result<Vec<Forger>, KernelError> {
+        self.maps.forgers()
+    }
+
+    fn is_loaded(&self, name: &'static str) -> bool {
+        program(&self.ebpf, name).is_ok_and(|program| program.fd().is_ok())
+    }
+
+    pub fn programs(&self) -> Result<Vec<LoadedProgram>, KernelError> {
+        let info = |(name, _)| {
+            let info =
+                program(&self.ebpf, name)?.info().map_err(|error| KernelError::program(name, "ask about", error))?;
+            Ok(LoadedProgram {
+                name,
+                instructions: info.size_translated().unwrap_or(0) / 8,
+                verified_instructions: info.verified_instruction_count(),
+            })
+        };
+        let loaded = programs().chain([ARRIVALS]).filter(|(name, _)| self.is_loaded(name));
+        loaded.map(info).collect()
+    }
+}
+
+fn programs() -> impl Iterator<Item = Attachment> {
+    EVERYWHERE.into_iter().chain([GUARD])
+}
+
+/// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses. Its own are four on
+/// the root, and one on each pod with a guarded port.
+pub fn attached_programs(cgroup: &Path) -> Result<usize, KernelError> {
+    let fail = |source| KernelError::Cgroup { path: cgroup.to_owned(), source };
+    let file = File::open(cgroup).map_err(fail)?;
+    let count = |(_, attach_type)| attach::count_attached(file.as_fd(), attach_type).map_err(fail);
+    programs().map(count).sum()
+}
+
+fn program<'a>(ebpf: &'a Ebpf, name: &'static str) -> Result<&'a Program, KernelError> {
+    ebpf.program(name).ok_or(KernelError::Missing(name))
+}
+
+fn attachable(ebpf: &Ebpf, (name, attach_type): Attachment) -> Result<links::Attachable<'_>, KernelError> {
+    let program = program(ebpf, name)?.fd().map_err(|error| KernelError::program(name, "find", error))?;
+    Ok(links::Attachable { name, program: program.as_fd(), attach_type })
+}
+
+struct ProgramLog;
+
+impl log::Log for ProgramLog {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        tracing::info!(program = record.target(), "{}", record.args());
+    }
+
+    fn flush(&self) {}
+}
+
+fn load_program(program: &mut Program) -> Result<(), aya::programs::ProgramError> {
+    match program {
+        Program::CgroupSockAddr(program) => CgroupSockAddr::load(program),
+        Program::SockOps(program) => SockOps::load(program),
+        Program::CgroupSockopt(program) => CgroupSockopt::load(program),
+        Program::CgroupSkb(program) => CgroupSkb::load(program),
+        _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
+    }
+}

@@ -1,0 +1,189 @@
+//! The command line of the node agent.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::error::ErrorKind;
+use clap::{Args, Parser, Subcommand};
+use slimfaas_agent::capabilities::{CapabilityReport, check_this_machine};
+use slimfaas_agent::kernel::{Kernel, LoadOptions};
+use slimfaas_agent::pins::Pins;
+use slimfaas_agent::{AgentPaths, RunOptions, read_object};
+use slimfaas_config::{Log, LogFormat};
+use slimfaas_runtime::signal::Termination;
+use slimfaas_telemetry::log;
+
+/// Identity cannot run on this node, or the command failed.
+const EXIT_LACKING: u8 = 1;
+/// `EX_USAGE`.
+const EXIT_USAGE: u8 = 64;
+/// `EX_IOERR`.
+const EXIT_OUTPUT: u8 = 74;
+
+/// The node agent of SlimFaas: tags connections and guards private functions in the kernel
+#[derive(Parser)]
+#[command(
+    name = "slimfaas-agent",
+    version,
+    after_help = "\
+Exit status: 0 done, 1 a requirement is missing or the command failed, 64 invalid arguments, 74 output could not be written."
+)]
+struct AgentCli {
+    #[command(subcommand)]
+    command: AgentCommand,
+}
+
+#[derive(Subcommand)]
+enum AgentCommand {
+    /// Tag the connections of this node's pods and guard its private functions
+    ///
+    /// Where a bpffs is mounted, the programs stay attached after the agent ends.
+    Run(Box<RunArguments>),
+    /// Thaw frozen pods when the agent ends
+    ///
+    /// Runs beside the agent, with the same mounts. The agent freezes no pod without it.
+    Watchdog {
+        /// Directory that is shared with the agent: `run --watchdog`
+        #[arg(env = "SLIMFAAS_WATCHDOG")]
+        dir: PathBuf,
+        /// Root of the cgroup v2 hierarchy [default: found as by `run`]
+        #[arg(long, env = "SLIMFAAS_CGROUP")]
+        cgroup: Option<PathBuf>,
+    },
+    /// Check whether in-kernel identity can run on this node, and print what is missing
+    ///
+    /// Only reads /proc and /sys.
+    Check {
+        /// Print the report as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Load the eBPF programs, print the verifier's statistics, and unload them
+    ///
+    /// Attaches nothing. Requires CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN.
+    Verify {
+        /// File of the eBPF programs [default: the one next to this executable]
+        programs: Option<PathBuf>,
+        /// Also load the program that freezing pods needs
+        #[arg(long)]
+        freezing: bool,
+    },
+    /// Detach the programs that agents have left on this node, and remove their maps
+    ///
+    /// Stop the running agent first.
+    Detach {
+        /// Directory of the agent's pins in a bpffs [default: found as by `run`]
+        #[arg(long)]
+        pins: Option<PathBuf>,
+    },
+}
+
+#[derive(Args)]
+struct RunArguments {
+    #[command(flatten)]
+    options: RunOptions,
+    /// Log filter, for example `info` or `info,kube=debug`
+    #[arg(long, env = "SLIMFAAS_LOG", default_value = "info")]
+    log: String,
+}
+
+fn main() -> ExitCode {
+    let arguments = match AgentCli::try_parse() {
+        Ok(arguments) => arguments,
+        Err(error) => return print_usage(&error),
+    };
+    let result = match arguments.command {
+        AgentCommand::Check { json } => return check(json),
+        AgentCommand::Run(options) => run(*options),
+        AgentCommand::Watchdog { dir, cgroup } => watchdog(&dir, cgroup),
+        AgentCommand::Verify { programs, freezing } => verify(programs.as_deref(), freezing),
+        AgentCommand::Detach { pins } => detach(pins.as_deref()),
+    };
+    match result {
+        Ok(output) => match write!(io::stdout(), "{output}") {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(_) => ExitCode::from(EXIT_OUTPUT),
+        },
+        Err(error) => match writeln!(io::stderr(), "slimfaas-agent: {error:#}") {
+            Ok(()) => ExitCode::from(EXIT_LACKING),
+            Err(_) => ExitCode::from(EXIT_OUTPUT),
+        },
+    }
+}
+
+fn print_usage(error: &clap::Error) -> ExitCode {
+    let wanted = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    match error.print() {
+        Err(_) => ExitCode::from(EXIT_OUTPUT),
+        Ok(()) if wanted => ExitCode::SUCCESS,
+        Ok(()) => ExitCode::from(EXIT_USAGE),
+    }
+}
+
+fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
+    log::start(&Log { filter: log, format: LogFormat::Json, no_color: true }, false)?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")?;
+    runtime.block_on(async {
+        let termination = Termination::listen().context("cannot listen for signals")?;
+        slimfaas_agent::run(options, termination).await.map_err(anyhow::Error::from)
+    })?;
+    Ok(String::new())
+}
+
+fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
+    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true }, false)?;
+    let root = match cgroup {
+        Some(root) => root,
+        None => AgentPaths::find_cgroups()?,
+    };
+    slimfaas_agent::freezer::run_watchdog(dir, &root).context("the watchdog has failed")?;
+    Ok(String::new())
+}
+
+fn check(json: bool) -> ExitCode {
+    let report = check_this_machine();
+    match write_report(&report, json) {
+        Err(_) => ExitCode::from(EXIT_OUTPUT),
+        Ok(()) if report.identity_can_run => ExitCode::SUCCESS,
+        Ok(()) => ExitCode::from(EXIT_LACKING),
+    }
+}
+
+fn write_report(report: &CapabilityReport, json: bool) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    if json {
+        serde_json::to_writer_pretty(&mut out, report)?;
+        writeln!(out)?;
+    } else {
+        write!(out, "{report}")?;
+    }
+    out.flush()
+}
+
+fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
+    let object = read_object(programs)?;
+    // Reports missing requirements more clearly than the kernel does.
+    AgentPaths::find()?;
+    let kernel = Kernel::load(LoadOptions { object: &object, pins: None, freezing })?;
+    let mut table = String::from("program          instructions    processed by the verifier\n");
+    for program in kernel.programs()? {
+        let verified = program.verified_instructions.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+        table += &format!("{:<16} {:>12}  {verified:>28}\n", program.name, program.instructions);
+    }
+    Ok(table)
+}
+
+fn detach(pins: Option<&Path>) -> anyhow::Result<String> {
+    let pins = match pins {
+        Some(pins) => Pins::new(pins),
+        None => match AgentPaths::find()?.pins {
+            Some(pins) => pins,
+            None => return Ok("no bpffs is mounted, so nothing can be pinned\n".to_owned()),
+        },
+    };
+    let removed = pins.detach()?;
+    Ok(format!("removed {removed} pinned programs and maps\n"))
+}

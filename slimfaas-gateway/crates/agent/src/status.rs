@@ -1,0 +1,158 @@
+//! `/health`, `/ready` and `/metrics` of the agent.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use http_body_util::Full;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use slimfaas_ebpf::contract::Counter;
+use slimfaas_runtime::net::TcpListener;
+use tokio::task::JoinSet;
+
+use super::kernel::{Forger, KernelCounters};
+
+/// Only scrapers and probes connect.
+const CONNECTIONS_MAX: usize = 32;
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a failed accept, for example when file descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AgentStatus {
+    /// What the agent waits for; empty when ready.
+    pub(crate) pending: Vec<&'static str>,
+    pub(crate) counters: KernelCounters,
+    pub(crate) forgers: Vec<Forger>,
+    pub(crate) cgroups: usize,
+    pub(crate) known: usize,
+    pub(crate) guards: usize,
+    /// Pods without a known cgroup.
+    pub(crate) awaited: usize,
+    pub(crate) refused: u64,
+    pub(crate) key_generation: u32,
+}
+pub(crate) async fn serve(listener: TcpListener, status: Arc<Mutex<AgentStatus>>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased; // ended connections first
+            Some(_ended) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                let Ok((stream, _)) = accepted else {
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                };
+                let status = Arc::clone(&status);
+                connections.spawn(async move {
+                    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+                        let answer = answer(request.uri().path(), &status.lock());
+                        async move { Ok::<_, Infallible>(answer) }
+                    });
+                    let mut server = http1::Builder::new();
+                    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+                    let _ended = server.serve_connection(TokioIo::new(stream), service).await;
+                });
+            }
+        }
+    }
+}
+
+pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    TcpListener::from_std(slimfaas_runtime::net::listen(address)?)
+}
+
+fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
+    let (status, text) = match path {
+        "/health" => (StatusCode::OK, "OK".to_owned()),
+        "/ready" if shown.pending.is_empty() => (StatusCode::OK, "READY".to_owned()),
+        "/ready" => {
+            let reasons: String = shown.pending.iter().map(|what| format!("\nwaiting for {what}")).collect();
+            (StatusCode::SERVICE_UNAVAILABLE, format!("NOT_READY{reasons}"))
+        }
+        "/metrics" => (StatusCode::OK, metrics(shown)),
+        _ => (StatusCode::NOT_FOUND, String::new()),
+    };
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = status;
+    let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    response
+}
+
+/// The Prometheus text format. Written by hand: the client library would not make this shorter, and `telemetry` is the
+/// only module that links it.
+fn metrics(shown: &AgentStatus) -> String {
+    let plain = |value: u64| vec![(String::new(), value)];
+    let size = |count: usize| plain(count as u64);
+    let count = |counter: Counter| plain(shown.counters.counted.get(&counter).copied().unwrap_or(0));
+    let outcomes = shown.counters.outcomes.iter().map(|(outcome, count)| {
+        (format!("{{outcome=\"{}\",allowed=\"{}\"}}", outcome.as_str(), outcome.allows()), *count)
+    });
+    let forgers: Vec<_> =
+        shown.forgers.iter().map(|forger| (format!("{{address=\"{}\"}}", forger.address), forger.count)).collect();
+    let families = [
+        ("guarded_connections_total", "Connections to guarded ports of this node.", outcomes.collect::<Vec<_>>()),
+        ("tags_written_total", "SYNs sent with a tag.", count(Counter::TagWritten)),
+        ("tags_refused_total", "SYNs without room for their tag.", count(Counter::TagRefused)),
+        ("tags_verified_total", "Accepted connections with a valid tag.", count(Counter::TagVerified)),
+        ("tags_forged_total", "Accepted connections with a forged tag.", count(Counter::TagForged)),
+        ("forged_tags", "Recent forged tags by source address.", forgers),
+        ("cgroups", "Cgroups with an identity.", size(shown.cgroups)),
+        ("pods_awaited", "Pods without a known cgroup.", size(shown.awaited)),
+        ("known_workloads", "Workloads that the kernel knows.", size(shown.known)),
+        ("guarded_ports", "Guarded ports of this node's pods.", size(shown.guards)),
+        ("refusals_total", "Updates that the kernel rejected.", plain(shown.refused)),
+        ("key_generation", "Changes of the tag keys.", plain(shown.key_generation.into())),
+    ];
+    let mut text = String::new();
+    for (name, help, values) in families {
+        let name = format!("slimfaas_agent_{name}");
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        values.iter().for_each(|(labels, value)| text += &format!("{name}{labels} {value}\n"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_ebpf::policy::GuardOutcome;
+
+    use super::*;
+
+    #[test]
+    fn is_ready_when_nothing_is_pending() {
+        let mut shown = AgentStatus::default();
+        assert_eq!(answer("/ready", &shown).status(), StatusCode::OK);
+        shown.pending = vec!["the tag keys"];
+        assert_eq!(answer("/ready", &shown).status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(answer("/health", &shown).status(), StatusCode::OK);
+        assert_eq!(answer("/metrics", &shown).status(), StatusCode::OK);
+        assert_eq!(answer("/", &shown).status(), StatusCode::NOT_FOUND);
+    }
+
+    #[test]
+    fn metrics_have_names_and_labels() {
+        let mut shown = AgentStatus { guards: 3, ..AgentStatus::default() };
+        shown.counters.outcomes.insert(GuardOutcome::OtherNamespace, 7);
+        shown.counters.counted.insert(Counter::TagForged, 2);
+        shown.forgers.push(Forger { address: "10.0.0.7".parse().expect("an address"), count: 2 });
+        let text = metrics(&shown);
+        for line in [
+            "slimfaas_agent_guarded_connections_total{outcome=\"other_namespace\",allowed=\"false\"} 7",
+            "slimfaas_agent_tags_forged_total 2",
+            "slimfaas_agent_forged_tags{address=\"10.0.0.7\"} 2",
+            "slimfaas_agent_guarded_ports 3",
+            "# TYPE slimfaas_agent_tags_written_total counter",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} in {text}");
+        }
+    }
+}

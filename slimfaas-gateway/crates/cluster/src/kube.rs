@@ -1,0 +1,222 @@
+//! Functions as Deployments and StatefulSets of a Kubernetes cluster.
+//!
+//! `watches` follows the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
+//! them, and `worker` writes the table and probes starting pods (`proof`). Nothing here is on a request's path: while
+//! the API server is unavailable, the last known state stays in use.
+
+mod autoscalers;
+mod events;
+mod index;
+mod jobs;
+mod lease;
+pub mod node;
+mod peer_key;
+mod permissions;
+mod pod;
+mod proof;
+mod scale;
+mod serving;
+mod watches;
+mod worker;
+mod workload;
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use kube::Client;
+use parking_lot::{Mutex, MutexGuard};
+use slimfaas_config::url_template::UrlTemplate;
+use slimfaas_ebpf::contract::{Identity, Key};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::identity::table::IdentityTable;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::spec::Dependency;
+use slimfaas_peer::key::Keys;
+use slimfaas_table::cluster::logs::{LogError, LogStream, ReplicaLog};
+use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
+use slimfaas_table::{CallerIndex, IdentityIndex, Table};
+use tokio::sync::watch;
+
+use self::events::{Announcements, Announcer};
+use self::index::Index;
+use self::jobs::KubeJobs;
+use self::permissions::MissingPermissions;
+use self::pod::PodOwner;
+use self::workload::Workload;
+
+/// The API server's UID of an object; never reused.
+type Uid = Arc<str>;
+
+pub struct KubeOptions {
+    /// The gateway's own namespace, which contains its Lease.
+    pub namespace: String,
+    /// Further namespaces whose functions are served.
+    pub other_namespaces: Vec<String>,
+    pub template: UrlTemplate,
+    pub pod_name: String,
+    pub peer_port: u16,
+    /// The gateways create and share the peer key themselves.
+    pub shares_key: bool,
+    /// Maps workloads to identities; without it, the kernel's information about callers cannot be used.
+    pub salt: Option<Key>,
+}
+
+/// The functions of some namespaces. Starts no watch before [`KubeCluster::run`].
+pub struct KubeCluster {
+    client: Client,
+    options: KubeOptions,
+    table: Arc<Table>,
+    index: Mutex<Index>,
+    announcer: Announcer,
+    announcements: Mutex<Option<Announcements>>,
+    /// The gateway's own workload, once its pod was found.
+    own_workload: Mutex<Option<PodOwner>>,
+    dependencies: watch::Sender<u64>,
+    peers: watch::Sender<Arc<[Peer]>>,
+    desired: watch::Sender<DesiredNodes>,
+    listed: watch::Sender<bool>,
+    leads: watch::Sender<bool>,
+    alone: watch::Sender<bool>,
+    identities: watch::Sender<Arc<IdentityTable>>,
+    peer_keys: watch::Sender<Arc<Keys>>,
+    permissions: MissingPermissions,
+    jobs: KubeJobs,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot configure the Kubernetes client (in a pod, check its service account; elsewhere, check KUBECONFIG; without a \
+     cluster, use `slimfaas local up`): {0}"
+)]
+pub struct ConnectError(#[source] Box<dyn std::error::Error + Send + Sync>);
+
+impl KubeCluster {
+    /// Finds the API server by the pod's service account or a kubeconfig; sends no request yet.
+    pub async fn connect(options: KubeOptions, table: Arc<Table>) -> Result<Arc<Self>, ConnectError> {
+        let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
+        let (announcer, announcements) = events::channel();
+        Ok(Arc::new(Self {
+            client,
+            table,
+            index: Mutex::new(Index::new(options.template.clone())),
+            announcer,
+            announcements: Mutex::new(Some(announcements)),
+            own_workload: Mutex::default(),
+            dependencies: watch::Sender::new(0),
+            peers: watch::Sender::new(Arc::new([])),
+            desired: watch::Sender::default(),
+            listed: watch::Sender::new(false),
+            leads: watch::Sender::new(false),
+            alone: watch::Sender::new(true),
+            identities: watch::Sender::default(),
+            peer_keys: watch::Sender::default(),
+            permissions: MissingPermissions::default(),
+            jobs: KubeJobs::new(),
+            options,
+        }))
+    }
+
+    /// Changes whenever the result of `dependency_ready` may have changed.
+    pub fn dependency_changes(&self) -> watch::Receiver<u64> {
+        self.dependencies.subscribe()
+    }
+
+    pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
+        self.peers.subscribe()
+    }
+
+    /// The gateways that the gateway's own workload requests.
+    pub fn desired(&self) -> watch::Receiver<DesiredNodes> {
+        self.desired.subscribe()
+    }
+
+    /// The shared keys of the peer port; empty until the API server has answered.
+    pub fn peer_keys(&self) -> watch::Receiver<Arc<Keys>> {
+        self.peer_keys.subscribe()
+    }
+
+    /// Whether all pods are listed; until then the peers are unknown.
+    pub fn is_listed(&self) -> watch::Receiver<bool> {
+        self.listed.subscribe()
+    }
+
+    /// Whether this gateway is the leader.
+    pub fn leads(&self) -> watch::Receiver<bool> {
+        self.leads.subscribe()
+    }
+
+    pub fn is_alone(&self) -> watch::Receiver<bool> {
+        self.alone.subscribe()
+    }
+
+    /// The identity policy; empty until everything is listed, and without a salt.
+    pub fn identities(&self) -> watch::Receiver<Arc<IdentityTable>> {
+        self.identities.subscribe()
+    }
+
+    fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock()
+    }
+
+    fn own_workload(&self) -> MutexGuard<'_, Option<PodOwner>> {
+        self.own_workload.lock()
+    }
+}
+
+impl Cluster for KubeCluster {
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
+        Box::pin(self.patch_scale(scaling))
+    }
+
+    /// Any Deployment or StatefulSet in the function's namespace is ready when one of its pods is.
+    fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
+        match name {
+            Dependency::Workload(name) => self.index().dependency_ready(&FunctionId::new(&function.namespace, name)),
+            Dependency::Process(_) => None,
+        }
+    }
+
+    fn logs<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        wanted: &'a ReplicaLog,
+    ) -> ClusterFuture<'a, Result<LogStream, LogError>> {
+        Box::pin(self.open_replica_log(function, wanted))
+    }
+
+    fn report_attention(&self, function: &FunctionId, text: &str) {
+        let workload = self.index().function_workload(function).map(Workload::reference);
+        if let Some(about) = workload {
+            self.announcer.attention(about, text);
+        }
+    }
+}
+
+impl KubeCluster {
+    fn caller_of(&self, peer: SocketAddr) -> Caller {
+        let own = self.own_workload().clone();
+        self.index().caller(peer.ip().to_canonical(), own.as_ref()).unwrap_or(Caller::Outside)
+    }
+}
+
+/// Identifies callers by the address of their pod, on nodes without an agent. Host-network pods and processes of nodes
+/// are outside.
+impl CallerIndex for KubeCluster {
+    fn identify(&self, peer: SocketAddr, _local: SocketAddr) -> Pin<Box<dyn Future<Output = Caller> + Send + '_>> {
+        Box::pin(std::future::ready(self.caller_of(peer)))
+    }
+
+    fn identify_now(&self, peer: SocketAddr) -> Option<Caller> {
+        Some(self.caller_of(peer))
+    }
+}
+
+/// Identifies callers by the tag that their kernel put into the SYN.
+impl IdentityIndex for KubeCluster {
+    fn caller(&self, identity: u32) -> Caller {
+        self.identities.borrow().caller(Identity(identity))
+    }
+}

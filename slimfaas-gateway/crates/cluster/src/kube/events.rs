@@ -1,0 +1,135 @@
+//! Kubernetes Events on workloads: changes of replicas, and problems with annotations.
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::Client;
+use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use slimfaas_model::problem::Problem;
+use slimfaas_runtime::drain;
+use tokio::sync::mpsc;
+
+use super::permissions::MissingPermissions;
+
+/// Queued Events; more are dropped, since they are only informational.
+const WAITING_MAX: usize = 256;
+
+/// The API allows 1024 bytes of note.
+const NOTE_MAX: usize = 1000;
+
+/// The API allows 128 characters of action.
+const ACTION_MAX: usize = 120;
+
+/// Queues Events without waiting.
+#[derive(Clone)]
+pub(super) struct Announcer(mpsc::Sender<Announcement>);
+
+pub(super) struct Announcements(mpsc::Receiver<Announcement>);
+
+pub(super) struct Announcement {
+    about: ObjectReference,
+    event: Event,
+}
+
+pub(super) fn channel() -> (Announcer, Announcements) {
+    let (sender, receiver) = mpsc::channel(WAITING_MAX);
+    (Announcer(sender), Announcements(receiver))
+}
+
+impl Announcer {
+    pub(super) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
+        let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
+        let note = format!("from {from} to {to} replicas: {why}");
+        // The recorder merges events with the same action, so the action contains the numbers.
+        self.send(about, EventType::Normal, reason, format!("Scale{from}To{to}"), note);
+    }
+
+    pub(super) fn not_scaled(&self, about: ObjectReference, to: u32, error: &str) {
+        self.send(about, EventType::Warning, "NotScaled", format!("ScaleTo{to}"), error.to_owned());
+    }
+
+    /// What the owners of a function have to do, in the words of `scaler::explain`.
+    pub(super) fn attention(&self, about: ObjectReference, text: &str) {
+        self.send(about, EventType::Warning, "NeedsAttention", text.to_owned(), text.to_owned());
+    }
+
+    pub(super) fn problem(&self, about: ObjectReference, problem: &Problem) {
+        let action = format!("Read {} {}", problem.key, problem.message);
+        self.send(about, EventType::Warning, "InvalidConfiguration", action, problem.to_string());
+    }
+
+    fn send(&self, about: ObjectReference, type_: EventType, reason: &str, action: String, note: String) {
+        let event = Event {
+            type_,
+            reason: reason.to_owned(),
+            note: Some(shortened(note, NOTE_MAX)),
+            action: shortened(action, ACTION_MAX),
+            secondary: None,
+        };
+        if self.0.try_send(Announcement { about, event }).is_err() {
+            tracing::warn!("dropped a Kubernetes Event: {WAITING_MAX} are already queued");
+        }
+    }
+}
+
+impl Announcements {
+    /// `instance` is the name of this gateway's pod.
+    pub(super) async fn run(
+        mut self,
+        client: Client,
+        instance: String,
+        permissions: MissingPermissions,
+        mut end: drain::Watch,
+    ) {
+        let reporter = Reporter { controller: "slimfaas".to_owned(), instance: Some(instance) };
+        let recorder = Recorder::new(client, reporter);
+        loop {
+            let Announcement { about, event } = tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                next = self.0.recv() => match next {
+                    Some(next) => next,
+                    None => return,
+                },
+            };
+            if let Err(error) = recorder.publish(&event, &about).await
+                && !permissions.explain(&error)
+            {
+                tracing::warn!(%error, reason = event.reason, "failed to create a Kubernetes Event");
+            }
+        }
+    }
+}
+
+fn shortened(mut text: String, max: usize) -> String {
+    if text.len() > max {
+        text.truncate(text.floor_char_boundary(max));
+        text.push('…');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_respect_the_limits_of_the_api() {
+        assert_eq!(shortened("é".repeat(3), 5), "éé…");
+        assert_eq!(shortened("short".to_owned(), 5), "short");
+        assert!(shortened("x".repeat(5000), NOTE_MAX).len() < 1024);
+        assert!(shortened("x".repeat(5000), ACTION_MAX).len() < 128);
+    }
+
+    #[tokio::test]
+    async fn drops_events_when_the_queue_is_full() {
+        let (announcer, mut announcements) = channel();
+        for number in 0..WAITING_MAX + 10 {
+            announcer.scaled(ObjectReference::default(), 0, u32::try_from(number).unwrap(), "a test");
+        }
+        drop(announcer);
+        let mut count = 0;
+        while announcements.0.recv().await.is_some() {
+            count += 1;
+        }
+        assert_eq!(count, WAITING_MAX);
+    }
+}

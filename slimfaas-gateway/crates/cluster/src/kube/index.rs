@@ -1,0 +1,428 @@
+//! Joins workloads and pods: which pods belong to a workload, which of them serve, and what the table should hold.
+//! Pure.
+
+pub(super) mod identities;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use slimfaas_config::annotations;
+use slimfaas_config::url_template::{UrlError, UrlTarget, UrlTemplate, UrlValues};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::peer::DesiredNodes;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::visibility::Trust;
+use slimfaas_table::FunctionReport;
+use slimfaas_table::start::StartPhase;
+use slimfaas_table::view::{Pod, PodState};
+
+use super::Uid;
+use super::autoscalers::{AutoscalerFacts, Autoscalers};
+use super::pod::{BARE_POD, PodFacts, PodOwner, Stage};
+use super::proof::ReadinessProbe;
+use super::serving::{ReadinessCheck, Serving};
+use super::workload::Workload;
+
+/// The first pods of a StatefulSet are created within this time. A later one follows a former pod, or was added.
+const FIRST_PODS_SECS: i64 = 60;
+
+/// Everything that watches and probes have reported.
+pub(super) struct Index {
+    template: UrlTemplate,
+    workloads: BTreeMap<Uid, Tracked>,
+    by_id: BTreeMap<FunctionId, BTreeSet<Uid>>,
+    pods: BTreeMap<Uid, TrackedPod>,
+    by_owner: BTreeMap<PodOwner, BTreeSet<Uid>>,
+    by_ip: BTreeMap<IpAddr, BTreeSet<Uid>>,
+    autoscalers: Autoscalers,
+    /// `identified` may return something else than at the last `take_identities_changed`.
+    identities_changed: bool,
+}
+
+struct Tracked {
+    workload: Workload,
+    /// Only of functions.
+    parsed: Option<Parsed>,
+}
+
+struct Parsed {
+    spec: Arc<FunctionSpec>,
+    problems: Vec<Problem>,
+}
+
+struct TrackedPod {
+    facts: PodFacts,
+    proof: Option<ReadinessProbe>,
+    /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
+    /// counts.
+    was_ready: Option<i32>,
+}
+
+/// What a change may have changed in the table.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Affected {
+    pub(super) function: Option<FunctionId>,
+    /// A workload that functions may depend on.
+    pub(super) dependency: bool,
+}
+
+impl Affected {
+    fn function(id: Option<FunctionId>) -> Self {
+        Self { function: id, dependency: false }
+    }
+}
+
+/// What a probe needs to know of a pod, before requests are sent to it.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ProbeTarget {
+    pub(super) uid: Uid,
+    pub(super) instance: i32,
+    pub(super) ip: IpAddr,
+    pub(super) serving: Serving,
+}
+
+impl Index {
+    pub(super) fn new(template: UrlTemplate) -> Self {
+        Self {
+            template,
+            workloads: BTreeMap::new(),
+            by_id: BTreeMap::new(),
+            pods: BTreeMap::new(),
+            by_owner: BTreeMap::new(),
+            by_ip: BTreeMap::new(),
+            autoscalers: Autoscalers::default(),
+            identities_changed: false,
+        }
+    }
+
+    pub(super) fn put_workload(&mut self, workload: Workload) -> Affected {
+        let former = self.workloads.remove(&workload.uid);
+        let unchanged = former.as_ref().is_some_and(|former| former.workload == workload);
+        let (id, uid) = (workload.id.clone(), Uid::clone(&workload.uid));
+        let is_same_function = former.as_ref().is_some_and(|Tracked { workload: former, .. }| {
+            former.id == workload.id && former.function == workload.function
+        });
+        self.identities_changed |= !is_same_function;
+        let parsed = match former {
+            Some(Tracked { parsed, .. }) if is_same_function => parsed,
+            former => self.parse(&workload, former.and_then(|former| former.parsed)),
+        };
+        self.by_id.entry(id.clone()).or_default().insert(Uid::clone(&uid));
+        self.workloads.insert(uid, Tracked { workload, parsed });
+        if unchanged { Affected::default() } else { Affected { function: Some(id), dependency: true } }
+    }
+
+    fn parse(&self, workload: &Workload, last: Option<Parsed>) -> Option<Parsed> {
+        let function = workload.function.as_ref()?;
+        let last = last.map(|parsed| parsed.spec);
+        let (spec, mut problems) = annotations::parse_with_last_good(&function.annotations, last.as_deref());
+        problems.extend(function.serving.as_ref().and_then(Serving::problem));
+        let ports = function.serving.as_ref().map_or(&[][..], |serving| &serving.ports);
+        if let Err(error) = self.target(&workload.id, "pod", Ipv4Addr::LOCALHOST.into(), ports) {
+            problems.push(Problem::new("SlimFaas__BaseFunctionUrl", format!("its pods cannot be reached: {error}")));
+        }
+        Some(Parsed { spec: Arc::new(spec), problems })
+    }
+
+    pub(super) fn remove_workload(&mut self, uid: &Uid) -> Affected {
+        let Some(Tracked { workload, .. }) = self.workloads.remove(uid) else { return Affected::default() };
+        remove_from(&mut self.by_id, &workload.id, uid);
+        self.identities_changed = true;
+        Affected { function: Some(workload.id), dependency: true }
+    }
+
+    pub(super) fn put_pod(&mut self, facts: PodFacts) -> Affected {
+        let uid = Uid::clone(&facts.uid);
+        let former = self.take_pod(&uid);
+        let unchanged = former.as_ref().is_some_and(|former| former.facts == facts);
+        let proof = former.as_ref().and_then(|former| former.proof).filter(|proof| proof.instance == facts.instance);
+        let proof = proof.or_else(|| ReadinessProbe::of_kubelet(&facts));
+        let same_owner = former.as_ref().is_some_and(|former| former.facts.owner == facts.owner);
+        let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
+        self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
+        if let Some(ip) = own_address(&facts) {
+            self.by_ip.entry(ip).or_default().insert(Uid::clone(&uid));
+        }
+        let function = self.workload_of(&facts).map(|workload| workload.id.clone());
+        // Pods without a known workload are identified by themselves.
+        self.identities_changed |= function.is_none() && !same_owner;
+        self.pods.insert(uid, TrackedPod { facts, proof, was_ready });
+        if unchanged { Affected::default() } else { Affected::function(function) }
+    }
+
+    pub(super) fn remove_pod(&mut self, uid: &Uid) -> Affected {
+        let Some(pod) = self.take_pod(uid) else { return Affected::default() };
+        let function = self.workload_of(&pod.facts).map(|workload| workload.id.clone());
+        self.identities_changed |= function.is_none();
+        Affected::function(function)
+    }
+
+    /// Returns the functions that it concerns.
+    pub(super) fn put_autoscaler(&mut self, facts: AutoscalerFacts) -> impl Iterator<Item = FunctionId> + use<> {
+        self.autoscalers.put(facts).into_iter().map(PodOwner::into_id)
+    }
+
+    pub(super) fn remove_autoscaler(&mut self, uid: &Uid) -> impl Iterator<Item = FunctionId> + use<> {
+        self.autoscalers.remove(uid).into_iter().map(PodOwner::into_id)
+    }
+
+    /// True once after changes that concern identities. Finding all identities takes a look at every workload.
+    pub(super) fn take_identities_changed(&mut self) -> bool {
+        std::mem::take(&mut self.identities_changed)
+    }
+
+    fn take_pod(&mut self, uid: &Uid) -> Option<TrackedPod> {
+        let pod = self.pods.remove(uid)?;
+        remove_from(&mut self.by_owner, &pod.facts.owner, uid);
+        if let Some(ip) = own_address(&pod.facts) {
+            remove_from(&mut self.by_ip, &ip, uid);
+        }
+        Some(pod)
+    }
+
+    /// Records the result of a probe, unless the pod's container was restarted meanwhile.
+    pub(super) fn put_proof(&mut self, uid: &Uid, proof: ReadinessProbe) -> Affected {
+        let Some(pod) = self.pods.get_mut(uid).filter(|pod| pod.facts.instance == proof.instance) else {
+            return Affected::default();
+        };
+        pod.proof = Some(proof);
+        let facts = &self.pods[uid].facts;
+        Affected::function(self.workload_of(facts).map(|workload| workload.id.clone()))
+    }
+
+    /// What the API server has accepted, ahead of the watch.
+    pub(super) fn set_requested(&mut self, uid: &Uid, replicas: u32) {
+        if let Some(tracked) = self.workloads.get_mut(uid) {
+            tracked.workload.replicas_requested = replicas;
+        }
+    }
+
+    /// The workload that is the function of this name.
+    pub(super) fn function_workload(&self, id: &FunctionId) -> Option<&Workload> {
+        self.chosen(id).map(|tracked| &tracked.workload)
+    }
+
+    fn chosen(&self, id: &FunctionId) -> Option<&Tracked> {
+        let all = self.by_id.get(id)?.iter().filter_map(|uid| self.workloads.get(uid));
+        all.filter(|tracked| tracked.parsed.is_some())
+            .min_by(|one, other| one.workload.precedence().cmp(&other.workload.precedence()))
+    }
+
+    fn owner(&self, pod: &PodFacts) -> Option<&Tracked> {
+        let PodOwner { namespace, kind, name } = &pod.owner;
+        let id = FunctionId { namespace: Arc::clone(namespace), name: Arc::clone(name) };
+        let mut same_name = self.by_id.get(&id)?.iter().filter_map(|uid| self.workloads.get(uid));
+        same_name.find(|tracked| tracked.workload.kind.as_str() == &**kind)
+    }
+
+    fn workload_of(&self, pod: &PodFacts) -> Option<&Workload> {
+        self.owner(pod).map(|tracked| &tracked.workload)
+    }
+
+    fn pods_of(&self, workload: &Workload) -> impl Iterator<Item = &TrackedPod> {
+        let uids = self.by_owner.get(&workload.as_owner()).into_iter().flatten();
+        uids.filter_map(|uid| self.pods.get(uid)).filter(|pod| pod.facts.stage != Stage::Ended)
+    }
+
+    /// What the table should hold of a function; `None`: nothing.
+    pub(super) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
+        let Tracked { workload, parsed } = self.chosen(id)?;
+        let Parsed { spec, problems } = parsed.as_ref()?;
+        let mut problems = problems.clone();
+        problems.extend(self.pods_of(workload).find_map(wrong_port));
+        let mut pods: Vec<Pod> = self.pods_of(workload).map(|pod| self.shown(id, pod)).collect();
+        pods.sort_by(|one, other| one.name.cmp(&other.name));
+        Some(FunctionReport {
+            id: id.clone(),
+            kind: workload.kind,
+            spec: Arc::clone(spec),
+            problems: problems.into(),
+            image: workload.function.as_ref().and_then(|function| function.image.clone()),
+            replicas_requested: workload.replicas_requested,
+            autoscaler: self.autoscalers.of(&workload.as_owner()).cloned(),
+            pods,
+        })
+    }
+
+    fn shown(&self, id: &FunctionId, pod: &TrackedPod) -> Pod {
+        let facts = &pod.facts;
+        let mut ports = facts.serving.ports.clone();
+        if let Some(proof) = pod.proof {
+            ports[0] = proof.port;
+        }
+        let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, &ports).ok());
+        let (address, base_path) = target.map_or((None, None), |target| (Some(target.address), target.base_path));
+        let message = facts.message.clone();
+        Pod { name: Arc::clone(&facts.name), address, base_path, state: pod.state(), message }
+    }
+
+    fn target(&self, id: &FunctionId, pod: &str, ip: IpAddr, ports: &[u16]) -> Result<UrlTarget, UrlError> {
+        self.template.target(&UrlValues {
+            function_name: &id.name,
+            namespace: &id.namespace,
+            // A Service of the function's own name, as the original's documents have it.
+            service_name: Some(&id.name),
+            pod_name: Some(pod),
+            pod_ip: Some(ip),
+            pod_ports: ports,
+        })
+    }
+
+    /// How far the furthest pod of a function is.
+    pub(super) fn phase_reached(&self, id: &FunctionId) -> Option<StartPhase> {
+        let workload = self.function_workload(id)?;
+        self.pods_of(workload).filter_map(TrackedPod::phase).max()
+    }
+
+    /// The pods of functions that requests cannot be sent to yet, and about which a probe can find out more.
+    pub(super) fn to_prove(&self, id: &FunctionId) -> Vec<ProbeTarget> {
+        let Some(Tracked { workload, .. }) = self.chosen(id) else { return Vec::new() };
+        let wanted = |pod: &TrackedPod| {
+            let is_settled = pod.proof.is_some_and(|proof| proof.answers || pod.facts.ready);
+            let ip = pod.facts.ip.filter(|_| pod.facts.can_serve() && !is_settled)?;
+            Some(ProbeTarget {
+                uid: Uid::clone(&pod.facts.uid),
+                instance: pod.facts.instance,
+                ip,
+                serving: pod.facts.serving.clone(),
+            })
+        };
+        self.pods_of(workload).filter_map(wanted).collect()
+    }
+
+    /// Whether a workload that is not a function serves; `None`: there is none of this name.
+    pub(super) fn dependency_ready(&self, id: &FunctionId) -> Option<bool> {
+        let uids = self.by_id.get(id)?;
+        Some(uids.iter().filter_map(|uid| self.workloads.get(uid)).any(|tracked| tracked.workload.replicas_ready > 0))
+    }
+
+    /// Who has this address now. An address of two pods proves neither.
+    pub(super) fn caller(&self, ip: IpAddr, gateway: Option<&PodOwner>) -> Option<Caller> {
+        let uids = self.by_ip.get(&ip)?;
+        let uid = uids.first().filter(|_| uids.len() == 1)?;
+        let facts = &self.pods.get(uid)?.facts;
+        if gateway == Some(&facts.owner) {
+            return Some(Caller::Gateway);
+        }
+        let PodOwner { namespace, kind, name } = &facts.owner;
+        let workload = FunctionId { namespace: Arc::clone(namespace), name: Arc::clone(name) };
+        if &**kind == "Job" {
+            return Some(Caller::Job { job: workload });
+        }
+        let parsed = self.owner(facts).and_then(|tracked| tracked.parsed.as_ref());
+        Some(Caller::Pod { workload, trust: parsed.map_or(Trust::Trusted, |parsed| parsed.spec.trust) })
+    }
+
+    /// Everything that is wrong with a workload in its owner's hands: what its Events should say.
+    pub(super) fn problems(&self, id: &FunctionId) -> Vec<(&Workload, Vec<Problem>)> {
+        let uids = self.by_id.get(id).into_iter().flatten();
+        let functions = uids.filter_map(|uid| self.workloads.get(uid)).filter(|tracked| tracked.parsed.is_some());
+        let Some(report) = self.report(id) else { return Vec::new() };
+        let chosen = self.function_workload(id).map(|workload| &workload.uid);
+        let problems = |tracked: &Tracked| {
+            if Some(&tracked.workload.uid) == chosen {
+                return report.problems.to_vec();
+            }
+            let message = format!(
+                "the {} of this name is older and is the function {}; this one is not used: rename it",
+                report.kind.as_str(),
+                id.name
+            );
+            vec![Problem::new("metadata.name", message)]
+        };
+        functions.map(|tracked| (&tracked.workload, problems(tracked))).collect()
+    }
+
+    /// What the pod of this name belongs to; `None`: there is no such pod, or nothing that it belongs to.
+    pub(super) fn owner_of_pod(&self, namespace: &str, name: &str) -> Option<&PodOwner> {
+        let mut pods = self.pods.values().map(|pod| &pod.facts);
+        let pod = pods.find(|pod| &*pod.namespace == namespace && &*pod.name == name)?;
+        Some(&pod.owner).filter(|owner| &*owner.kind != BARE_POD)
+    }
+
+    pub(super) fn owned_by(&self, owner: &PodOwner) -> impl Iterator<Item = &PodFacts> {
+        let uids = self.by_owner.get(owner).into_iter().flatten();
+        uids.filter_map(|uid| self.pods.get(uid)).map(|pod| &pod.facts)
+    }
+
+    /// The pods that their owner wants, by name; unknown when it wants none, or is being deleted: then all pods end,
+    /// and may all come back.
+    pub(super) fn desired_pods(&self, owner: &PodOwner) -> DesiredNodes {
+        if &*owner.kind == "StatefulSet" {
+            let id = FunctionId { namespace: Arc::clone(&owner.namespace), name: Arc::clone(&owner.name) };
+            let workloads = self.by_id.get(&id).into_iter().flatten().filter_map(|uid| self.workloads.get(uid));
+            let workload = workloads.map(|tracked| &tracked.workload).find(|workload| workload.as_owner() == *owner);
+            let Some(workload) = workload else { return DesiredNodes::default() };
+            let is_later = |pod: &PodFacts| pod.created > workload.created + FIRST_PODS_SECS;
+            let mut desired = DesiredNodes::named(workload.pod_names());
+            desired.have_run = self.owned_by(owner).any(is_later);
+            return desired;
+        }
+        // Pods of other controllers never come back under their names.
+        let stays = |pod: &&PodFacts| !matches!(pod.stage, Stage::Terminating | Stage::Ended);
+        DesiredNodes::named(self.owned_by(owner).filter(stays).map(|pod| Arc::clone(&pod.name)))
+    }
+
+    /// Every name that has a workload.
+    pub(super) fn ids(&self) -> Vec<FunctionId> {
+        self.by_id.keys().cloned().collect()
+    }
+}
+
+impl TrackedPod {
+    /// Kubernetes' verdict counts once there is one. Before, and only for the first time of each instance, our own
+    /// probe may be quicker. In any case the port must accept connections.
+    fn is_ready(&self) -> bool {
+        let Some(proof) = self.proof.filter(|_| self.facts.can_serve()) else { return false };
+        let is_first = self.was_ready != Some(self.facts.instance);
+        let may_ask = self.facts.serving.readiness != ReadinessCheck::Opaque;
+        self.facts.ready || (proof.answers && is_first && may_ask && self.facts.others_ready)
+    }
+
+    fn state(&self) -> PodState {
+        match &self.facts.stage {
+            _ if self.is_ready() => PodState::Ready,
+            Stage::Terminating | Stage::Ended => PodState::Terminating,
+            Stage::Pending(reason) => PodState::Pending(reason.clone()),
+            Stage::Failing(reason) => PodState::Failed(reason.clone()),
+            Stage::Scheduled | Stage::Running => PodState::Starting,
+        }
+    }
+
+    fn phase(&self) -> Option<StartPhase> {
+        match self.facts.stage {
+            Stage::Terminating | Stage::Ended | Stage::Pending(_) => None,
+            _ if self.is_ready() => Some(StartPhase::Listening),
+            Stage::Running => Some(StartPhase::Started),
+            Stage::Scheduled | Stage::Failing(_) => Some(StartPhase::Scheduled),
+        }
+    }
+}
+
+/// The address by which a pod is known as a caller.
+fn own_address(facts: &PodFacts) -> Option<IpAddr> {
+    facts.ip.filter(|_| !facts.host_network && facts.stage != Stage::Ended)
+}
+
+fn wrong_port(pod: &TrackedPod) -> Option<Problem> {
+    let declared = pod.facts.serving.ports[0];
+    let proof = pod.proof.filter(|proof| proof.port != declared)?;
+    let message =
+        format!("nothing listens on the declared port {declared}; used instead: {}, the port of its probe", proof.port);
+    Some(Problem::new("containerPort", message))
+}
+
+fn remove_from<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
+    if let Some(set) = map.get_mut(key) {
+        set.remove(value);
+        if set.is_empty() {
+            map.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,367 @@
+use serde_json::{Value, json};
+use slimfaas_model::function::WorkloadKind;
+use slimfaas_table::view::Address;
+
+use super::*;
+
+const DEMO: &str = "demo";
+
+fn index() -> Index {
+    Index::new(UrlTemplate::parse("http://{pod_ip}:{pod_port}").expect("a template"))
+}
+
+fn id(name: &str) -> FunctionId {
+    FunctionId::new(DEMO, name)
+}
+
+/// A workload as the API server shows it; a function unless `annotations` is null.
+fn workload(kind: WorkloadKind, uid: &str, name: &str, created: u32, annotations: Value) -> Workload {
+    let object = json!({
+        "metadata": {
+            "uid": uid, "namespace": DEMO, "name": name, "creationTimestamp": format!("1970-01-01T00:00:{created:02}Z"),
+        },
+        "spec": {
+            "replicas": 1, "selector": {}, "serviceName": "s",
+            "template": {
+                "metadata": {"annotations": annotations},
+                "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
+            },
+        },
+    });
+    match kind {
+        WorkloadKind::Deployment => Workload::of_deployment(serde_json::from_value(object).expect("valid")),
+        WorkloadKind::StatefulSet => Workload::of_stateful_set(serde_json::from_value(object).expect("valid")),
+    }
+    .expect("complete")
+}
+
+fn function(uid: &str, name: &str) -> Workload {
+    workload(WorkloadKind::Deployment, uid, name, 0, json!({"SlimFaas/Function": "true"}))
+}
+
+fn pod(uid: &str, controller: (&str, &str, &str), ip: &str, ready: bool) -> PodFacts {
+    let (kind, controller_uid, controller_name) = controller;
+    let hash = controller_name.rsplit('-').next().filter(|_| kind == "ReplicaSet");
+    let labels = hash.map(|hash| json!({"pod-template-hash": hash}));
+    PodFacts::of(
+        &serde_json::from_value(json!({
+            "metadata": {
+                "uid": uid, "namespace": DEMO, "name": format!("pod-{uid}"),
+                "labels": labels,
+                "ownerReferences": [{
+                    "apiVersion": "apps/v1", "kind": kind, "name": controller_name, "uid": controller_uid,
+                    "controller": true,
+                }],
+            },
+            "spec": {"nodeName": "n", "containers": [{
+                "name": "main", "ports": [{"containerPort": 5000}], "readinessProbe": {"httpGet": {"port": 5000}},
+            }]},
+            "status": {
+                "phase": "Running", "podIP": ip,
+                "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}],
+                "containerStatuses": [{
+                    "name": "main", "ready": ready, "restartCount": 0, "image": "", "imageID": "",
+                    "state": {"running": {}},
+                }],
+            },
+        }))
+        .expect("a pod"),
+    )
+    .expect("complete")
+}
+
+fn uid(text: &str) -> Uid {
+    text.into()
+}
+
+fn states(index: &Index, name: &str) -> Vec<PodState> {
+    index.report(&id(name)).expect("a function").pods.into_iter().map(|pod| pod.state).collect()
+}
+
+const LISTENS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: false };
+const ANSWERS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: true };
+
+#[test]
+fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
+    let mut index = index();
+    index.put_workload(function("d1", "fib"));
+    // The pod of `fib-api` is seen before its Deployment.
+    assert_eq!(index.put_pod(pod("b", ("ReplicaSet", "rs2", "fib-api-1"), "10.0.0.2", false)), Affected::default());
+    let affected = index.put_workload(function("d2", "fib-api"));
+    assert_eq!(affected, Affected { function: Some(id("fib-api")), dependency: true });
+    let affected = index.put_pod(pod("a", ("ReplicaSet", "rs1", "fib-1"), "10.0.0.1", false));
+    assert_eq!(affected, Affected::function(Some(id("fib"))));
+    let names = |index: &Index, name| {
+        let report = index.report(&id(name)).expect("a function");
+        report.pods.iter().map(|pod| pod.name.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(names(&index, "fib"), ["pod-a"]);
+    assert_eq!(names(&index, "fib-api"), ["pod-b"]);
+    assert_eq!(index.remove_pod(&uid("a")), Affected::function(Some(id("fib"))));
+    assert!(names(&index, "fib").is_empty());
+    assert_eq!(index.remove_workload(&uid("d1")), Affected { function: Some(id("fib")), dependency: true });
+    assert!(index.report(&id("fib")).is_none());
+}
+
+#[test]
+fn a_pod_serves_before_kubernetes_says_so_and_never_after_it_says_no() {
+    let mut index = index();
+    let set = ("StatefulSet", "s1", "fib");
+    index.put_workload(workload(WorkloadKind::StatefulSet, "s1", "fib", 0, json!({"SlimFaas/Function": "true"})));
+    let at = |ready| pod("a", set, "10.0.0.1", ready);
+    index.put_pod(at(false));
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    index.put_proof(&uid("a"), LISTENS);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    assert_eq!(index.to_prove(&id("fib")).len(), 1);
+    index.put_proof(&uid("a"), ANSWERS);
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    assert!(index.to_prove(&id("fib")).is_empty());
+    let pod = &index.report(&id("fib")).expect("a function").pods[0];
+    assert_eq!(pod.address, Some(Address::Socket("10.0.0.1:5000".parse().unwrap())));
+    index.put_pod(at(true));
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    // From now on Kubernetes' word counts alone.
+    index.put_pod(at(false));
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    index.put_pod(at(true));
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    // Another instance of the container is another matter.
+    let mut restarted = at(false);
+    restarted.instance = 1;
+    index.put_pod(restarted);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    assert_eq!(index.put_proof(&uid("a"), ANSWERS), Affected::default());
+    index.put_proof(&uid("a"), ReadinessProbe { instance: 1, ..ANSWERS });
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+}
+
+#[test]
+fn a_ready_pod_without_a_listener_gets_nothing() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    // Kubernetes calls it ready, since it has no probe.
+    let mut unprobed = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
+    unprobed.serving.readiness = ReadinessCheck::Tcp { port: 5000 };
+    index.put_pod(unprobed);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    index.put_proof(&uid("a"), LISTENS);
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    let mut ending = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
+    ending.stage = Stage::Terminating;
+    index.put_pod(ending);
+    assert_eq!(states(&index, "fib"), [PodState::Terminating]);
+}
+
+/// It may be frozen, and would be thawed.
+#[test]
+fn a_pod_that_answers_the_kubelet_is_not_probed() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    assert!(index.to_prove(&id("fib")).is_empty());
+}
+
+#[test]
+fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    let mut gated = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", false);
+    gated.others_ready = false;
+    let mut opaque = pod("b", ("ReplicaSet", "rs", "fib-1"), "10.0.0.2", false);
+    opaque.serving.readiness = ReadinessCheck::Opaque;
+    index.put_pod(gated);
+    index.put_pod(opaque.clone());
+    index.put_proof(&uid("a"), ANSWERS);
+    index.put_proof(&uid("b"), LISTENS);
+    assert_eq!(states(&index, "fib"), [PodState::Starting, PodState::Starting]);
+    opaque.ready = true;
+    index.put_pod(opaque);
+    assert_eq!(states(&index, "fib"), [PodState::Starting, PodState::Ready]);
+}
+
+#[test]
+fn a_wrong_port_is_replaced_and_said() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
+    index.put_proof(&uid("a"), ReadinessProbe { port: 5001, ..ANSWERS });
+    let report = index.report(&id("fib")).expect("a function");
+    assert_eq!(report.pods[0].address, Some(Address::Socket("10.0.0.1:5001".parse().unwrap())));
+    assert_eq!(
+        report.problems[0].to_string(),
+        "containerPort: nothing listens on the declared port 5000; used instead: 5001, the port of its probe"
+    );
+}
+
+#[test]
+fn bad_annotations_keep_the_last_good_value() {
+    let mut index = index();
+    let with = |min: &str| {
+        let annotations = json!({"SlimFaas/Function": "true", "SlimFaas/ReplicasMin": min});
+        workload(WorkloadKind::Deployment, "d", "fib", 0, annotations)
+    };
+    index.put_workload(with("2"));
+    assert_eq!(index.put_workload(with("2")), Affected::default());
+    index.put_workload(with("two"));
+    let report = index.report(&id("fib")).expect("a function");
+    assert_eq!((report.spec.replicas_min, report.problems.len()), (2, 1));
+    // The same again does not forget it.
+    let mut scaled = with("two");
+    scaled.replicas_requested = 5;
+    index.put_workload(scaled);
+    assert_eq!(index.report(&id("fib")).expect("a function").spec.replicas_min, 2);
+}
+
+#[test]
+fn of_two_workloads_with_one_name_the_older_is_the_function() {
+    let mut index = index();
+    let annotations = json!({"SlimFaas/Function": "true"});
+    index.put_workload(workload(WorkloadKind::StatefulSet, "young", "fib", 9, annotations.clone()));
+    index.put_workload(workload(WorkloadKind::Deployment, "old", "fib", 1, annotations));
+    assert_eq!(index.report(&id("fib")).expect("a function").kind, WorkloadKind::Deployment);
+    let problems: Vec<(String, usize, String)> = index
+        .problems(&id("fib"))
+        .into_iter()
+        .map(|(workload, problems)| {
+            let text = problems.first().map(ToString::to_string).unwrap_or_default();
+            (workload.uid.to_string(), problems.len(), text)
+        })
+        .collect();
+    let expected = "metadata.name: the Deployment of this name is older and is the function fib; this one is not used: \
+                    rename it";
+    assert_eq!(problems, [("old".into(), 0, String::new()), ("young".into(), 1, expected.into())]);
+    index.remove_workload(&uid("old"));
+    assert_eq!(index.report(&id("fib")).expect("a function").kind, WorkloadKind::StatefulSet);
+}
+
+#[test]
+fn any_workload_can_be_depended_on() {
+    let mut index = index();
+    let mut mysql = workload(WorkloadKind::StatefulSet, "s", "mysql", 0, json!(null));
+    assert_eq!(index.dependency_ready(&id("mysql")), None);
+    index.put_workload(mysql.clone());
+    assert_eq!(index.dependency_ready(&id("mysql")), Some(false));
+    assert!(index.report(&id("mysql")).is_none());
+    mysql.replicas_ready = 1;
+    assert!(index.put_workload(mysql).dependency);
+    assert_eq!(index.dependency_ready(&id("mysql")), Some(true));
+}
+
+#[test]
+fn callers_are_known_by_the_exact_address_of_their_pod() {
+    let mut index = index();
+    let untrusted = json!({"SlimFaas/Function": "true", "SlimFaas/DefaultTrust": "Untrusted"});
+    index.put_workload(workload(WorkloadKind::Deployment, "d", "fib", 0, untrusted));
+    index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
+    index.put_pod(pod("j", ("Job", "job", "import-1"), "10.0.0.2", true));
+    index.put_pod(pod("g", ("StatefulSet", "gw", "slimfaas"), "10.0.0.3", true));
+    index.put_pod(pod("x", ("DaemonSet", "ds", "logger"), "10.0.0.4", true));
+    let mut on_host = pod("h", ("DaemonSet", "ds", "logger"), "10.0.0.5", true);
+    on_host.host_network = true;
+    index.put_pod(on_host);
+    let gateway = PodOwner { namespace: DEMO.into(), kind: "StatefulSet".into(), name: "slimfaas".into() };
+    let check = |index: &Index, ip: &str, expected: Option<Caller>| {
+        assert_eq!(index.caller(ip.parse().unwrap(), Some(&gateway)), expected, "{ip}");
+    };
+    let of = |name: &str, trust| Some(Caller::Pod { workload: id(name), trust });
+    check(&index, "10.0.0.1", of("fib", Trust::Untrusted));
+    check(&index, "10.0.0.10", None);
+    check(&index, "10.0.0.2", Some(Caller::Job { job: id("import-1") }));
+    check(&index, "10.0.0.3", Some(Caller::Gateway));
+    check(&index, "10.0.0.4", of("logger", Trust::Trusted));
+    check(&index, "10.0.0.5", None);
+    // An address that two pods claim proves nothing, until one of them has ended.
+    let mut reused = pod("b", ("ReplicaSet", "rs", "fib-1"), "10.0.0.4", true);
+    index.put_pod(reused.clone());
+    check(&index, "10.0.0.4", None);
+    reused.stage = Stage::Ended;
+    index.put_pod(reused);
+    check(&index, "10.0.0.4", of("logger", Trust::Trusted));
+    index.remove_pod(&uid("x"));
+    check(&index, "10.0.0.4", None);
+}
+
+#[test]
+fn only_a_scale_down_excludes_a_gateway_of_a_stateful_set() {
+    let mut index = index();
+    let excluded = |index: &Index| -> Vec<bool> {
+        let set = PodOwner { namespace: DEMO.into(), kind: "StatefulSet".into(), name: "slimfaas".into() };
+        let desired = index.desired_pods(&set);
+        ["slimfaas-0", "slimfaas-1", "slimfaas-2"].map(|name| desired.exclude(name)).to_vec()
+    };
+    let put_set = |index: &mut Index, replicas: u32| {
+        let mut set = workload(WorkloadKind::StatefulSet, "gw", "slimfaas", 0, json!(null));
+        set.replicas_requested = replicas;
+        index.put_workload(set);
+    };
+    put_set(&mut index, 3);
+    // The other pods are gone for the moment.
+    index.put_pod(pod("g", ("StatefulSet", "gw", "slimfaas"), "10.0.0.3", true));
+    assert_eq!(excluded(&index), [false, false, false]);
+    put_set(&mut index, 1);
+    assert_eq!(excluded(&index), [false, true, true]);
+    // All end, and may all come back.
+    put_set(&mut index, 0);
+    assert_eq!(excluded(&index), [false, false, false]);
+    put_set(&mut index, 2);
+    assert_eq!(excluded(&index), [false, false, true]);
+    index.remove_workload(&uid("gw"));
+    assert_eq!(excluded(&index), [false, false, false]);
+}
+
+#[test]
+fn a_gateway_that_was_created_late_may_have_predecessors() {
+    let mut index = index();
+    index.put_workload(workload(WorkloadKind::StatefulSet, "gw", "slimfaas", 5, json!(null)));
+    let set = PodOwner { namespace: DEMO.into(), kind: "StatefulSet".into(), name: "slimfaas".into() };
+    for (created, expected) in [(5, false), (5 + FIRST_PODS_SECS, false), (6 + FIRST_PODS_SECS, true)] {
+        let gateway = pod("g", ("StatefulSet", "gw", "slimfaas"), "10.0.0.3", true);
+        index.put_pod(PodFacts { created, ..gateway });
+        assert_eq!(index.desired_pods(&set).have_run, expected, "{created}");
+    }
+}
+
+#[test]
+fn a_gateway_of_a_replica_set_that_ends_is_excluded() {
+    let mut index = index();
+    let mut ending = pod("b", ("ReplicaSet", "rs", "slimfaas"), "10.0.0.2", true);
+    index.put_pod(pod("a", ("ReplicaSet", "rs", "slimfaas"), "10.0.0.1", true));
+    index.put_pod(ending.clone());
+    let owner = index.owner_of_pod(DEMO, "pod-a").expect("it has one").clone();
+    assert!(!index.desired_pods(&owner).exclude("pod-b"));
+    ending.stage = Stage::Terminating;
+    index.put_pod(ending);
+    let desired = index.desired_pods(&owner);
+    assert_eq!((desired.exclude("pod-a"), desired.exclude("pod-b")), (false, true));
+}
+
+#[test]
+fn an_autoscaler_belongs_to_the_workload_that_it_targets() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    let put = |index: &mut Index, target: (&str, &str), min_replicas: Value, owner: &str| {
+        let object = json!({
+            "metadata": {"name": "hpa", "namespace": "demo", "uid": "h", "ownerReferences":
+                [{"apiVersion": "v1", "kind": owner, "name": "o", "uid": "o"}]},
+            "spec": {"maxReplicas": 9, "minReplicas": min_replicas,
+                     "scaleTargetRef": {"apiVersion": "apps/v1", "kind": target.0, "name": target.1}},
+        });
+        let facts = AutoscalerFacts::of(serde_json::from_value(object).expect("valid")).expect("complete");
+        index.put_autoscaler(facts).map(|id| id.name.to_string()).collect::<Vec<_>>()
+    };
+    let shown = |index: &Index| {
+        let autoscaler = index.report(&id("fib")).expect("a function").autoscaler?;
+        Some((autoscaler.is_keda, autoscaler.replicas_min))
+    };
+    assert_eq!(put(&mut index, ("StatefulSet", "fib"), json!(2), "X"), ["fib"]);
+    assert_eq!(shown(&index), None, "another workload of this name");
+    assert_eq!(put(&mut index, ("Deployment", "fib"), json!(null), "X"), ["fib", "fib"]);
+    assert_eq!(shown(&index), Some((false, 1)));
+    assert!(put(&mut index, ("Deployment", "fib"), json!(null), "X").is_empty(), "nothing new");
+    assert_eq!(put(&mut index, ("Deployment", "fib"), json!(0), "ScaledObject"), ["fib"]);
+    assert_eq!(shown(&index), Some((true, 0)));
+    assert_eq!(index.remove_autoscaler(&uid("h")).count(), 1);
+    assert_eq!(shown(&index), None);
+}

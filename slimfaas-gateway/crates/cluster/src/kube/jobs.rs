@@ -1,0 +1,363 @@
+//! Jobs as suspended CronJobs, and their runs as Jobs of `batch/v1`. They have watches of their own, so that functions
+//! work even if the gateway lacks the permissions for jobs.
+
+mod object;
+mod seen;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::io::{AsyncRead, AsyncReadExt};
+use futures::stream::{self, StreamExt};
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec as KubeJobSpec};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, DeleteParams, ListParams, LogParams, PatchParams, PostParams};
+use kube::runtime::watcher as watch;
+use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::job::{RunSpec, RunState};
+use slimfaas_runtime::drain;
+use slimfaas_table::cluster::ClusterFuture;
+use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
+use slimfaas_table::cluster::seen_runs::SeenRuns;
+use tokio::sync::watch as channel;
+use tokio::time::timeout;
+
+use super::watches::{self, Followed};
+use super::{KubeCluster, Uid};
+
+/// For the API server's answer; the request is repeated later.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+const LOG_CHUNK: usize = 16 * 1024;
+
+/// Watch events that are applied together.
+const BATCH: usize = 256;
+
+pub(super) struct KubeJobs {
+    state: Mutex<JobsState>,
+    definitions: channel::Sender<Arc<ClusterJobs>>,
+    runs: channel::Sender<Option<Arc<SeenRuns>>>,
+    pods: channel::Sender<u64>,
+}
+
+#[derive(Default)]
+struct JobsState {
+    definitions: BTreeMap<Uid, JobDefinition>,
+    runs: BTreeMap<Uid, seen::ObservedRun>,
+    /// Watches without a complete first list: the namespace's number, and whether it is the watch of runs.
+    unlisted: BTreeSet<(usize, bool)>,
+}
+
+struct JobDefinition {
+    id: FunctionId,
+    job: ClusterJob,
+    /// The template for the Jobs of its runs.
+    template: KubeJobSpec,
+}
+
+enum JobEvent {
+    Definition(Uid, Box<JobDefinition>),
+    Run(Uid, seen::ObservedRun),
+    Gone(Uid),
+    Listed { runs: bool },
+    Failed(&'static str, watch::Error),
+}
+
+impl KubeJobs {
+    pub(super) fn new() -> Self {
+        Self {
+            state: Mutex::default(),
+            definitions: channel::Sender::default(),
+            runs: channel::Sender::new(None),
+            pods: channel::Sender::new(0),
+        }
+    }
+
+    /// A pod that a Job controls has changed.
+    pub(super) fn pod_changed(&self) {
+        self.pods.send_modify(|generation| *generation += 1);
+    }
+}
+
+fn follow(client: &kube::Client, namespace: &str) -> stream::BoxStream<'static, JobEvent> {
+    let definitions = watches::follow_any(
+        watch(Api::<CronJob>::namespaced(client.clone(), namespace), watches::config()),
+        |object: CronJob| {
+            let uid: Uid = object.metadata.uid.as_deref()?.into();
+            let (id, job, template) = object::definition(object)?;
+            Some(JobEvent::Definition(uid, Box::new(JobDefinition { id, job, template })))
+        },
+        |followed| match followed {
+            Followed::Gone(uid) => JobEvent::Gone(uid),
+            Followed::Listed => JobEvent::Listed { runs: false },
+            Followed::Failed(error) => JobEvent::Failed("cronjobs", error),
+        },
+    );
+    let runs = watches::follow_any(
+        watch(Api::<Job>::namespaced(client.clone(), namespace), watches::config().labels(object::ELEMENT_ID)),
+        |object: Job| {
+            let uid: Uid = object.metadata.uid.as_deref()?.into();
+            Some(JobEvent::Run(uid, seen::ObservedRun::of(&object)?))
+        },
+        |followed| match followed {
+            Followed::Gone(uid) => JobEvent::Gone(uid),
+            Followed::Listed => JobEvent::Listed { runs: true },
+            Followed::Failed(error) => JobEvent::Failed("jobs", error),
+        },
+    );
+    stream::select(definitions, runs).boxed()
+}
+
+impl KubeCluster {
+    /// Follows the jobs of all namespaces until the drain.
+    pub(super) async fn follow_jobs(self: Arc<Self>, mut end: drain::Watch) {
+        let namespaces: Vec<&str> = self.namespaces().collect();
+        self.jobs.state.lock().unlisted =
+            (0..namespaces.len()).flat_map(|number| [(number, false), (number, true)]).collect();
+        let numbered = |(number, namespace): (usize, &&str)| {
+            follow(&self.client, namespace).map(move |change| (number, change)).boxed()
+        };
+        let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
+        let mut changes = changes.ready_chunks(BATCH);
+        let mut pods = self.jobs.pods.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                Some(changes) = changes.next() => self.apply_job_changes(changes),
+                Ok(()) = pods.changed() => self.publish_runs(),
+            }
+        }
+    }
+
+    fn apply_job_changes(&self, changes: Vec<(usize, JobEvent)>) {
+        let mut definitions_changed = false;
+        {
+            let mut state = self.jobs.state.lock();
+            for (number, change) in changes {
+                match change {
+                    JobEvent::Definition(uid, definition) => {
+                        for problem in &definition.job.problems {
+                            tracing::warn!(job = %definition.id, key = problem.key, "{}", problem.message);
+                        }
+                        state.definitions.insert(uid, *definition);
+                        definitions_changed = true;
+                    }
+                    JobEvent::Run(uid, run) => {
+                        state.runs.insert(uid, run);
+                    }
+                    JobEvent::Gone(uid) => {
+                        state.runs.remove(&uid);
+                        definitions_changed |= state.definitions.remove(&uid).is_some();
+                    }
+                    JobEvent::Listed { runs } => {
+                        definitions_changed |= state.unlisted.remove(&(number, runs));
+                    }
+                    JobEvent::Failed(kind, error) => {
+                        if !self.permissions.explain_watch(&error) {
+                            let error = format_args!("{error:#}");
+                            tracing::warn!(kind, %error, "watch failed; will retry, and start no jobs meanwhile");
+                        }
+                    }
+                }
+            }
+            if definitions_changed {
+                let listed = !state.unlisted.iter().any(|(_, is_of_runs)| !is_of_runs);
+                let jobs = state.definitions.values().map(|known| (known.id.clone(), known.job.clone())).collect();
+                self.jobs.definitions.send_replace(Arc::new(ClusterJobs { listed, jobs }));
+            }
+        }
+        self.publish_runs();
+    }
+
+    fn publish_runs(&self) {
+        let state = self.jobs.state.lock();
+        if state.unlisted.iter().any(|(_, is_of_runs)| *is_of_runs) {
+            return;
+        }
+        let index = self.index();
+        let shown: SeenRuns = state
+            .runs
+            .values()
+            .map(|run| {
+                let mut seen = run.seen.clone();
+                // Only the pods show what a run waits for.
+                if seen.state == RunState::Pending || seen.state == RunState::Running {
+                    seen.state = seen::with_pods(seen.state, index.owned_by(&run.owner));
+                }
+                (run.id, seen)
+            })
+            .collect();
+        let shown = Some(Arc::new(shown));
+        self.jobs.runs.send_if_modified(|known| std::mem::replace(known, shown.clone()) != shown);
+    }
+
+    fn jobs_of(&self, run: &RunName) -> Api<Job> {
+        Api::namespaced(self.client.clone(), &run.job.namespace)
+    }
+
+    fn template(&self, job: &FunctionId) -> Option<KubeJobSpec> {
+        let state = self.jobs.state.lock();
+        state.definitions.values().find(|known| known.id == *job).map(|known| known.template.clone())
+    }
+
+    /// Sends a request with a timeout, and logs missing permissions.
+    async fn request<T>(&self, request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+        let (code, reason, message) = match timeout(ANSWER_TIMEOUT, request).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(kube::Error::Api(status))) => {
+                self.permissions.explain_status(&status);
+                (status.code, status.reason, status.message)
+            }
+            Ok(Err(error)) => (0, String::new(), error.to_string()),
+            Err(_elapsed) => (0, String::new(), format!("no answer in {} s", ANSWER_TIMEOUT.as_secs())),
+        };
+        Err(RequestError { code, reason, message })
+    }
+
+    async fn create_run(&self, run: &RunToStart) -> Result<(), JobError> {
+        let job = object::run(run, self.template(&run.name.job));
+        match self.request(self.jobs_of(&run.name).create(&PostParams::default(), &job)).await {
+            // An earlier leader created it.
+            Err(error) if error.code == 409 && error.reason == "AlreadyExists" => Ok(()),
+            Err(error) if matches!(error.code, 400 | 422) => Err(JobError::Refused(error.message)),
+            done => done.map(drop).map_err(RequestError::unavailable),
+        }
+    }
+
+    async fn unsuspend_run(&self, run: &RunName, held: &str) -> Result<(), JobError> {
+        let suspend = self.template(&run.job).and_then(|template| template.suspend).unwrap_or(false);
+        let patch = object::unsuspend(held, suspend);
+        let done = self.request(self.jobs_of(run).patch(&run.text(), &PatchParams::default(), &patch)).await;
+        done.map(drop).map_err(RequestError::unknown_or_unavailable)
+    }
+
+    async fn delete_run(&self, run: &RunName) -> Result<(), JobError> {
+        // In the foreground, so that the run's slot is free only when its pods are gone.
+        let done = self.request(self.jobs_of(run).delete(&run.text(), &DeleteParams::foreground())).await;
+        done.map(drop).map_err(RequestError::unknown_or_unavailable)
+    }
+
+    async fn open_log(&self, run: &RunName, follow: bool) -> Result<LogStream, JobError> {
+        let pods: Api<Pod> = Api::namespaced(self.client.clone(), &run.job.namespace);
+        let of_run = ListParams::default().labels(&format!("{}={}", object::ELEMENT_ID, run.id));
+        let found = self.request(pods.list(&of_run)).await.map_err(RequestError::unavailable)?;
+        let last = found
+            .items
+            .into_iter()
+            .max_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|created| created.0.to_string()));
+        let name = last.and_then(|pod| pod.metadata.name).ok_or(JobError::Unknown)?;
+        let container = Some(object::container_name(&run.job));
+        let params = LogParams { container, follow, ..LogParams::default() };
+        match self.request(pods.log_stream(&name, &params)).await {
+            Ok(log) => Ok(in_chunks(log)),
+            // The pod has no running container yet.
+            Err(error) if matches!(error.code, 400 | 404) => Err(JobError::Unknown),
+            Err(error) => Err(error.unavailable()),
+        }
+    }
+
+    /// The output of one of the function's pods, and of no other pod.
+    pub(super) async fn open_replica_log(
+        &self,
+        function: &FunctionId,
+        wanted: &ReplicaLog,
+    ) -> Result<LogStream, LogError> {
+        let own = self.table.view().function(function).map(|function| function.pods.clone()).unwrap_or_default();
+        let pod = match &wanted.pod {
+            Some(name) => own.iter().find(|pod| *pod.name == **name),
+            None => logs::most_telling(&own),
+        };
+        let name = &pod.ok_or(LogError::Unknown)?.name;
+        let pods: Api<Pod> = Api::namespaced(self.client.clone(), &function.namespace);
+        let params = LogParams {
+            container: wanted.container.clone(),
+            follow: wanted.follow,
+            previous: wanted.previous,
+            tail_lines: wanted.tail.map(i64::from),
+            ..LogParams::default()
+        };
+        match self.request(pods.log_stream(name, &params)).await {
+            Ok(log) => Ok(in_chunks(log)),
+            Err(error) if error.code == 404 => Err(LogError::Unknown),
+            // Its text names the containers, or says that there is no earlier run.
+            Err(error) if error.code == 400 => Err(LogError::Refused(error.message)),
+            Err(error) => Err(LogError::Unavailable(error.message)),
+        }
+    }
+}
+
+impl JobRunner for KubeCluster {
+    fn jobs(&self) -> channel::Receiver<Arc<ClusterJobs>> {
+        self.jobs.definitions.subscribe()
+    }
+
+    fn runs(&self) -> channel::Receiver<Option<Arc<SeenRuns>>> {
+        self.jobs.runs.subscribe()
+    }
+
+    fn check(&self, _job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
+        if spec.image.is_empty() {
+            return Err("Image: this job has no default image, so the request must name one".to_owned());
+        }
+        Ok(())
+    }
+
+    fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>> {
+        Box::pin(self.create_run(run))
+    }
+
+    fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
+        Box::pin(self.unsuspend_run(run, held))
+    }
+
+    fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
+        Box::pin(async move {
+            let found =
+                self.request(self.jobs_of(run).get_opt(&run.text())).await.map_err(RequestError::unavailable)?;
+            Ok(found.is_some())
+        })
+    }
+
+    fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>> {
+        Box::pin(self.delete_run(run))
+    }
+
+    fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+        Box::pin(self.open_log(run, follow))
+    }
+}
+
+fn in_chunks(log: impl AsyncRead + Send + 'static) -> LogStream {
+    Box::pin(stream::unfold(Box::pin(log), |mut log| async move {
+        let mut chunk = vec![0; LOG_CHUNK];
+        match log.read(&mut chunk).await {
+            Ok(read @ 1..) => {
+                chunk.truncate(read);
+                Some((Bytes::from(chunk), log))
+            }
+            Ok(0) | Err(_) => None,
+        }
+    }))
+}
+
+/// `code` is 0 without an answer.
+struct RequestError {
+    code: u16,
+    reason: String,
+    message: String,
+}
+
+impl RequestError {
+    fn unavailable(self) -> JobError {
+        JobError::Unavailable(self.message)
+    }
+
+    fn unknown_or_unavailable(self) -> JobError {
+        if self.code == 404 { JobError::Unknown } else { self.unavailable() }
+    }
+}

@@ -1,0 +1,331 @@
+//! Extracts what the gateway needs from a Pod object. Pure.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod as PodObject, PodCondition, PodStatus};
+use kube::ResourceExt;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+
+use super::Uid;
+use super::serving::{self, Serving};
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct PodFacts {
+    pub(super) uid: Uid,
+    /// In seconds since 1970, by the API server's clock.
+    pub(super) created: i64,
+    pub(super) namespace: Arc<str>,
+    pub(super) name: Arc<str>,
+    pub(super) owner: PodOwner,
+    pub(super) ip: Option<IpAddr>,
+    /// The pod shares its node's address, which therefore does not identify it.
+    pub(super) host_network: bool,
+    pub(super) serving: Serving,
+    /// Restarts of the serving container; probe results of earlier instances are void.
+    pub(super) instance: i32,
+    pub(super) stage: Stage,
+    /// Why it is pending or failing, in Kubernetes' words.
+    pub(super) message: Option<Arc<str>>,
+    pub(super) ready: bool,
+    /// All readiness gates and containers are ready, except possibly the serving container.
+    pub(super) others_ready: bool,
+}
+
+/// The owner of a pod: its controller, or the Deployment of the ReplicaSet that controls it. A pod without a controller
+/// is its own owner.
+///
+/// A user who can create pods in a namespace can imitate any workload of that namespace, but none of another.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodOwner {
+    pub namespace: Arc<str>,
+    pub kind: Arc<str>,
+    pub name: Arc<str>,
+}
+
+impl PodOwner {
+    pub(super) fn into_id(self) -> FunctionId {
+        FunctionId { namespace: self.namespace, name: self.name }
+    }
+}
+
+/// The owner's kind for a pod without a controller.
+pub(super) const BARE_POD: &str = "Pod";
+
+/// Deployments set this label on their pods and name ReplicaSets after themselves, a hyphen and the label's value.
+const TEMPLATE_HASH: &str = "pod-template-hash";
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Stage {
+    /// Not scheduled; with the reason if no node fits.
+    Pending(Option<String>),
+    /// On a node; the serving container does not run yet.
+    Scheduled,
+    /// The serving container cannot start or keeps ending, for this reason.
+    Failing(String),
+    Running,
+    Terminating,
+    Ended,
+}
+
+impl PodFacts {
+    /// `None`: fields are missing that every stored object has.
+    pub(super) fn of(object: &PodObject) -> Option<Self> {
+        let spec = object.spec.as_ref()?;
+        let status = object.status.clone().unwrap_or_default();
+        let container = serving::container(&spec.containers)?;
+        let own = container_status(&status, &container.name);
+        Some(Self {
+            uid: object.uid()?.into(),
+            created: object.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            namespace: object.namespace()?.into(),
+            name: object.name_any().into(),
+            owner: owner(object)?,
+            ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
+            host_network: spec.host_network == Some(true),
+            serving: Serving::of(&spec.containers)?,
+            instance: own.map_or(0, |own| own.restart_count),
+            stage: stage(object, &status, own),
+            message: message(&status, own).map(Arc::from),
+            ready: condition(&status, "Ready").is_some_and(is_true),
+            others_ready: others_ready(&spec.containers, container, &status)
+                && spec
+                    .readiness_gates
+                    .iter()
+                    .flatten()
+                    .all(|gate| condition(&status, &gate.condition_type).is_some_and(is_true)),
+        })
+    }
+
+    /// The pod has an address of its own and may accept connections.
+    pub(super) fn can_serve(&self) -> bool {
+        self.ip.is_some() && !matches!(self.stage, Stage::Pending(_) | Stage::Terminating | Stage::Ended)
+    }
+}
+
+fn owner(pod: &PodObject) -> Option<PodOwner> {
+    let namespace: Arc<str> = pod.namespace()?.into();
+    let Some(controller) = pod.owner_references().iter().find(|owner| owner.controller == Some(true)) else {
+        return Some(PodOwner { namespace, kind: BARE_POD.into(), name: pod.name_any().into() });
+    };
+    let deployment = || {
+        let hash = pod.labels().get(TEMPLATE_HASH).filter(|_| controller.kind == "ReplicaSet")?;
+        controller.name.strip_suffix(hash.as_str())?.strip_suffix('-')
+    };
+    Some(match deployment() {
+        Some(name) => PodOwner { namespace, kind: WorkloadKind::Deployment.as_str().into(), name: name.into() },
+        None => PodOwner { namespace, kind: controller.kind.as_str().into(), name: controller.name.as_str().into() },
+    })
+}
+
+fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) -> Stage {
+    if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        return Stage::Ended;
+    }
+    if object.metadata.deletion_timestamp.is_some() {
+        return Stage::Terminating;
+    }
+    let has_node = object.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
+    if !has_node {
+        let refused = condition(status, "PodScheduled").filter(|condition| condition.status == "False");
+        return Stage::Pending(refused.and_then(|condition| condition.reason.clone()));
+    }
+    let Some(state) = own.and_then(|own| own.state.as_ref()) else { return Stage::Scheduled };
+    let waiting = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref());
+    match waiting {
+        _ if state.running.is_some() => Stage::Running,
+        // Starting, as far as the status shows.
+        None | Some("ContainerCreating" | "PodInitializing") if state.terminated.is_none() => Stage::Scheduled,
+        Some(reason) => Stage::Failing(reason.to_owned()),
+        None => Stage::Failing(
+            state.terminated.as_ref().and_then(|ended| ended.reason.clone()).unwrap_or_else(|| "Terminated".to_owned()),
+        ),
+    }
+}
+
+/// Why the pod does not run: a container that cannot start or has ended, or no node that fits.
+fn message(status: &PodStatus, own: Option<&ContainerStatus>) -> Option<String> {
+    let Some(own) = own else {
+        return condition(status, "PodScheduled").filter(|condition| !is_true(condition))?.message.clone();
+    };
+    let state = own.state.as_ref()?;
+    if state.running.is_some() {
+        return None;
+    }
+    let waiting = state.waiting.as_ref();
+    // While a container waits to be restarted, its message only says how long.
+    let is_restarting = waiting.is_none_or(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"));
+    let last = state.terminated.as_ref().or(own.last_state.as_ref()?.terminated.as_ref());
+    match last.filter(|_| is_restarting) {
+        Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => {
+            Some("its process used more memory than its limit and was killed".to_owned())
+        }
+        Some(ended) => Some(format!("its process ended with exit code {}", ended.exit_code)),
+        None => waiting?.message.clone(),
+    }
+}
+
+fn container_status<'a>(status: &'a PodStatus, name: &str) -> Option<&'a ContainerStatus> {
+    status.container_statuses.iter().flatten().find(|container| container.name == name)
+}
+
+/// Whether all containers except the serving one are ready.
+fn others_ready(containers: &[Container], serving: &Container, status: &PodStatus) -> bool {
+    containers
+        .iter()
+        .filter(|other| other.name != serving.name)
+        .all(|other| container_status(status, &other.name).is_some_and(|other| other.ready))
+}
+
+fn condition<'a>(status: &'a PodStatus, kind: &str) -> Option<&'a PodCondition> {
+    status.conditions.iter().flatten().find(|condition| condition.type_ == kind)
+}
+
+fn is_true(condition: &PodCondition) -> bool {
+    condition.status == "True"
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn facts(changes: Value) -> PodFacts {
+        let mut pod = json!({
+            "metadata": {
+                "uid": "u", "namespace": "demo", "name": "fib-5-x", "labels": {"pod-template-hash": "5"},
+                "ownerReferences": [
+                    {"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "n"},
+                    {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "fib-5", "uid": "rs", "controller": true},
+                ],
+            },
+            "spec": {"nodeName": "node-1", "containers": [{"name": "main", "ports": [{"containerPort": 8080}]}]},
+            "status": {
+                "phase": "Running", "podIP": "10.0.0.7",
+                "conditions": [{"type": "Ready", "status": "True"}],
+                "containerStatuses": [{
+                    "name": "main", "ready": true, "restartCount": 2, "image": "", "imageID": "",
+                    "state": {"running": {}},
+                }],
+            },
+        });
+        merge(&mut pod, changes);
+        PodFacts::of(&serde_json::from_value(pod).expect("a pod")).expect("complete")
+    }
+
+    /// JSON merge patch (RFC 7386), as far as it is needed here.
+    fn merge(into: &mut Value, changes: Value) {
+        match (into, changes) {
+            (Value::Object(into), Value::Object(changes)) => {
+                for (key, change) in changes {
+                    merge(into.entry(key).or_insert(Value::Null), change);
+                }
+            }
+            (into, changes) => *into = changes,
+        }
+    }
+
+    #[test]
+    fn reads_an_ordinary_pod() {
+        let pod = facts(json!({}));
+        assert_eq!((&*pod.owner.kind, &*pod.owner.name), ("Deployment", "fib"));
+        assert_eq!(pod.ip, Some("10.0.0.7".parse().unwrap()));
+        assert_eq!((pod.instance, pod.ready, pod.others_ready, pod.can_serve()), (2, true, true, true));
+        assert_eq!(pod.stage, Stage::Running);
+    }
+
+    #[test]
+    fn finds_the_owner() {
+        let check = |controller: Option<(&str, &str)>, hash: Option<&str>, kind: &str, name: &str| {
+            let owners = controller.map(|(kind, name)| {
+                json!([{"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": "u", "controller": true}])
+            });
+            let labels = hash.map(|hash| json!({"pod-template-hash": hash}));
+            let pod = facts(json!({"metadata": {"ownerReferences": owners, "labels": labels}}));
+            assert_eq!((&*pod.owner.namespace, &*pod.owner.kind, &*pod.owner.name), ("demo", kind, name));
+        };
+        check(Some(("ReplicaSet", "orders-api-5d4f8")), Some("5d4f8"), "Deployment", "orders-api");
+        // A ReplicaSet without a Deployment, whatever its name looks like.
+        check(Some(("ReplicaSet", "orders-api")), None, "ReplicaSet", "orders-api");
+        check(Some(("ReplicaSet", "orders-api")), Some("5d4f8"), "ReplicaSet", "orders-api");
+        check(Some(("StatefulSet", "data-base")), Some("base"), "StatefulSet", "data-base");
+        check(Some(("Job", "nightly-28391")), None, "Job", "nightly-28391");
+        check(None, None, "Pod", "fib-5-x");
+    }
+
+    #[test]
+    fn stage_follows_the_status() {
+        let check = |changes: Value, expected: Stage| assert_eq!(facts(changes.clone()).stage, expected, "{changes}");
+        let unscheduled = json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
+        check(
+            json!({"spec": {"nodeName": null}, "status": {"conditions": unscheduled}}),
+            Stage::Pending(Some("Unschedulable".to_owned())),
+        );
+        check(json!({"spec": {"nodeName": null}, "status": {"conditions": []}}), Stage::Pending(None));
+        check(json!({"status": {"containerStatuses": []}}), Stage::Scheduled);
+        let container = |state: Value| {
+            json!({"status": {"containerStatuses": [
+                {"name": "main", "ready": false, "restartCount": 0, "image": "", "imageID": "", "state": state}
+            ]}})
+        };
+        check(container(json!({"waiting": {"reason": "ContainerCreating"}})), Stage::Scheduled);
+        check(container(json!({})), Stage::Scheduled);
+        check(
+            container(json!({"waiting": {"reason": "ImagePullBackOff"}})),
+            Stage::Failing("ImagePullBackOff".to_owned()),
+        );
+        check(container(json!({"terminated": {"exitCode": 1, "reason": "Error"}})), Stage::Failing("Error".to_owned()));
+        check(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), Stage::Terminating);
+        check(json!({"status": {"phase": "Failed"}}), Stage::Ended);
+        check(
+            json!({"status": {"phase": "Succeeded"}, "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
+            Stage::Ended,
+        );
+    }
+
+    #[test]
+    fn message_says_why_a_pod_does_not_run() {
+        let check = |changes: Value, expected: Option<&str>| {
+            assert_eq!(facts(changes.clone()).message.as_deref(), expected, "{changes}");
+        };
+        let container = |state: Value, last: Value| {
+            json!({"status": {"containerStatuses": [{
+                "name": "main", "ready": false, "restartCount": 0, "image": "", "imageID": "",
+                "state": state, "lastState": last,
+            }]}})
+        };
+        check(json!({}), None);
+        let full = json!([{"type": "PodScheduled", "status": "False", "message": "0/3 nodes are available"}]);
+        check(json!({"status": {"containerStatuses": [], "conditions": full}}), Some("0/3 nodes are available"));
+        let pull = json!({"waiting": {"reason": "ErrImagePull", "message": "x:1: not found"}});
+        check(container(pull, json!({})), Some("x:1: not found"));
+        let restarting = json!({"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 5m0s"}});
+        check(container(restarting.clone(), json!({})), Some("back-off 5m0s"));
+        let ended = json!({"terminated": {"exitCode": 3, "reason": "Error"}});
+        check(container(restarting.clone(), ended.clone()), Some("its process ended with exit code 3"));
+        check(container(ended, json!({})), Some("its process ended with exit code 3"));
+        let killed = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}});
+        check(container(restarting, killed), Some("its process used more memory than its limit and was killed"));
+    }
+
+    #[test]
+    fn others_ready_includes_gates_and_other_containers() {
+        let gate = json!([{"conditionType": "example.com/gate"}]);
+        let check = |changes: Value, expected: bool| {
+            assert_eq!(facts(changes.clone()).others_ready, expected, "{changes}");
+        };
+        check(json!({"spec": {"readinessGates": gate}}), false);
+        let open = json!([{"type": "example.com/gate", "status": "True"}]);
+        check(json!({"spec": {"readinessGates": gate}, "status": {"conditions": open}}), true);
+        let two = json!([{"name": "main", "ports": [{"containerPort": 8080}]}, {"name": "sidecar"}]);
+        check(json!({"spec": {"containers": two}}), false);
+        let mut statuses = json!([
+            {"name": "main", "ready": false, "restartCount": 0, "image": "", "imageID": ""},
+            {"name": "sidecar", "ready": true, "restartCount": 0, "image": "", "imageID": ""},
+        ]);
+        check(json!({"spec": {"containers": two}, "status": {"containerStatuses": statuses}}), true);
+        statuses[1]["ready"] = json!(false);
+        check(json!({"spec": {"containers": two}, "status": {"containerStatuses": statuses}}), false);
+    }
+}

@@ -1,0 +1,385 @@
+//! The task that applies what watches and probes report to the table, and reports dependencies and peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures::stream::{self, StreamExt};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::identity::table::IdentityTable;
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::problem::Problem;
+use slimfaas_runtime::clock;
+use slimfaas_runtime::drain;
+use slimfaas_runtime::readiness::ReadinessBlocker;
+use slimfaas_runtime::workers;
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::index::identities::Own;
+use super::index::{Affected, ProbeTarget};
+use super::lease::{self, Candidate};
+use super::peer_key;
+use super::pod::{PodOwner, Stage};
+use super::proof::{self, ReadinessProbe};
+use super::watches::{self, Change, Kind};
+use super::{KubeCluster, Uid};
+
+/// Changes that are applied together, so that a first list costs a few views of the table instead of one for each
+/// object.
+const BATCH: usize = 512;
+
+/// The Lease's name where the gateway is not run by a workload.
+const LEASE: &str = "slimfaas";
+
+/// The DaemonSet of the node agents, in the gateway's namespace.
+const AGENT: &str = "slimfaas-agent";
+
+/// State of the running worker.
+struct Worker {
+    cluster: Arc<KubeCluster>,
+    /// Lists that are not complete yet: until then a function would be shown without its pods.
+    awaited: BTreeSet<(usize, Kind)>,
+    /// Taken when everything has been listed.
+    blocker: Option<ReadinessBlocker>,
+    /// Changed while lists were awaited.
+    unpublished: BTreeSet<FunctionId>,
+    /// Follow the cluster for as long as the worker does.
+    followers: JoinSet<()>,
+    probes: JoinSet<()>,
+    proofs: mpsc::UnboundedSender<(Uid, ReadinessProbe)>,
+    proving: BTreeMap<FunctionId, BTreeMap<Uid, Proving>>,
+    /// Problems that have had their Event.
+    announced: BTreeMap<Uid, Vec<Problem>>,
+    /// The gateway's own workload when identities were last published.
+    identified_as: Option<PodOwner>,
+    end: drain::Watch,
+}
+
+struct Proving {
+    instance: i32,
+    task: AbortHandle,
+}
+
+impl KubeCluster {
+    /// Follows the cluster until `end`. `listed` is dropped once everything has been listed. To be called once.
+    pub async fn run(self: Arc<Self>, listed: ReadinessBlocker, end: drain::Watch) {
+        let namespaces: Vec<&str> = self.namespaces().collect();
+        let numbered = |(number, namespace): (usize, &&str)| {
+            watches::of_namespace(&self.client, namespace).map(move |change| (number, change)).boxed()
+        };
+        let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
+        let mut changes = changes.ready_chunks(BATCH);
+        // Bounded by two for each pod.
+        let (proofs, mut proved) = mpsc::unbounded_channel();
+        let kinds = |number| Kind::ALL.map(|kind| (number, kind));
+        let mut worker = Worker {
+            cluster: Arc::clone(&self),
+            awaited: (0..namespaces.len()).flat_map(kinds).collect(),
+            blocker: Some(listed),
+            unpublished: BTreeSet::new(),
+            followers: JoinSet::new(),
+            probes: JoinSet::new(),
+            proofs,
+            proving: BTreeMap::new(),
+            announced: BTreeMap::new(),
+            identified_as: None,
+            end: end.clone(),
+        };
+        worker.followers.spawn(Arc::clone(&self).follow_jobs(end.clone()));
+        if self.options.shares_key {
+            let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
+            let keys = self.peer_keys.clone();
+            worker.followers.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
+        }
+        let (mut end, mut leads) = (end, self.leads());
+        loop {
+            tokio::select! {
+                biased; // probes before watches: requests wait for them
+                () = end.signaled() => break,
+                Some((uid, proof)) = proved.recv() => worker.proved(&uid, proof),
+                Some(changes) = changes.next() => worker.apply(changes),
+                Ok(()) = leads.changed() => worker.leadership_changed(),
+                Some(ended) = worker.followers.join_next() => drop(workers::unless_panicked(ended)),
+                Some(_ended) = worker.probes.join_next(), if !worker.probes.is_empty() => {}
+            }
+        }
+        worker.probes.shutdown().await;
+        // The task that holds the Lease releases it and ends by itself.
+        while worker.followers.join_next().await.is_some() {}
+    }
+
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        let others = self.options.other_namespaces.iter().filter(|other| **other != self.options.namespace);
+        [&self.options.namespace].into_iter().chain(others).map(String::as_str)
+    }
+}
+
+impl Worker {
+    fn apply(&mut self, changes: Vec<(usize, Change)>) {
+        let mut dependency = false;
+        let mut pods_changed = false;
+        for (number, change) in changes {
+            pods_changed |= matches!(change, Change::Pod(_) | Change::PodGone(_));
+            let affected = match change {
+                Change::Listed(kind) => {
+                    self.awaited.remove(&(number, kind));
+                    Affected::default()
+                }
+                Change::Failed(kind, error) => {
+                    if !self.cluster.permissions.explain_watch(&error) {
+                        tracing::warn!(
+                            kind = kind.as_str(), error = %format_args!("{error:#}"), "a watch failed; will retry"
+                        );
+                    }
+                    if kind == Kind::Autoscalers {
+                        // Functions are served without this right too.
+                        self.awaited.remove(&(number, kind));
+                    }
+                    Affected::default()
+                }
+                Change::Autoscaler(facts) => {
+                    self.unpublished.extend(self.cluster.index().put_autoscaler(*facts));
+                    Affected::default()
+                }
+                Change::AutoscalerGone(uid) => {
+                    self.unpublished.extend(self.cluster.index().remove_autoscaler(&uid));
+                    Affected::default()
+                }
+                change => self.index(change),
+            };
+            dependency |= affected.dependency;
+            self.unpublished.extend(affected.function);
+        }
+        if !self.awaited.is_empty() {
+            return;
+        }
+        let functions = std::mem::take(&mut self.unpublished);
+        self.publish(&functions);
+        if pods_changed || self.blocker.is_some() {
+            self.follow_peers();
+            self.cluster.jobs.pod_changed();
+        }
+        if pods_changed || dependency || self.blocker.is_some() {
+            self.publish_desired();
+            self.publish_identities();
+        }
+        if let Some(blocker) = self.blocker.take() {
+            tracing::info!(functions = self.cluster.table.view().iter().count(), "listed all workloads and pods");
+            self.contend_for_lease();
+            self.cluster.listed.send_replace(true);
+            drop(blocker);
+        }
+        if dependency {
+            self.cluster.dependencies.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    fn index(&self, change: Change) -> Affected {
+        let mut index = self.cluster.index();
+        match change {
+            Change::Workload(workload) => index.put_workload(*workload),
+            Change::WorkloadGone(uid) => index.remove_workload(&uid),
+            Change::Pod(facts) => index.put_pod(*facts),
+            Change::PodGone(uid) => index.remove_pod(&uid),
+            Change::Listed(_) | Change::Failed(..) | Change::Autoscaler(_) | Change::AutoscalerGone(_) => {
+                Affected::default()
+            }
+        }
+    }
+
+    fn proved(&mut self, uid: &Uid, proof: ReadinessProbe) {
+        let affected = self.cluster.index().put_proof(uid, proof);
+        if self.awaited.is_empty() {
+            self.publish(&affected.function.into_iter().collect());
+        }
+    }
+
+    /// Brings the table, the probes and the Events up to date with the index.
+    fn publish(&mut self, functions: &BTreeSet<FunctionId>) {
+        if functions.is_empty() {
+            return;
+        }
+        let now = clock::now();
+        let (mut reports, mut removed, mut reached, mut to_prove) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        {
+            let index = self.cluster.index();
+            for id in functions {
+                match index.report(id) {
+                    Some(report) => reports.push(report),
+                    None => removed.push(id.clone()),
+                }
+                reached.extend(index.phase_reached(id).map(|phase| (id, phase)));
+                to_prove.push((id, index.to_prove(id)));
+            }
+        }
+        // Before the table, which notifies its readers.
+        for (id, phase) in reached {
+            self.cluster.table.note_start(id, phase, now);
+        }
+        self.cluster.table.update(reports, &removed);
+        for (id, wanted) in to_prove {
+            self.prove(id, wanted);
+        }
+        if *self.cluster.leads.borrow() {
+            functions.iter().for_each(|id| self.announce_problems(id));
+        }
+    }
+
+    /// Starts the probes that are wanted, ends those that are not.
+    fn prove(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
+        let mut former = self.proving.remove(function).unwrap_or_default();
+        let mut proving = BTreeMap::new();
+        for pod in wanted {
+            let (uid, instance) = (Uid::clone(&pod.uid), pod.instance);
+            let same = former.remove(&uid).filter(|former| former.instance == instance);
+            let entry = same.unwrap_or_else(|| {
+                let (proofs, about) = (self.proofs.clone(), Uid::clone(&uid));
+                let found = move |proof| {
+                    // An error means that the worker has ended.
+                    let _sent = proofs.send((Uid::clone(&about), proof)).is_ok();
+                };
+                Proving { instance, task: self.probes.spawn(proof::prove(pod, found)) }
+            });
+            proving.insert(uid, entry);
+        }
+        former.values().for_each(|former| former.task.abort());
+        if !proving.is_empty() {
+            self.proving.insert(function.clone(), proving);
+        }
+    }
+
+    fn leadership_changed(&mut self) {
+        if *self.cluster.leads.borrow() {
+            // Also problems that the previous leader has announced: the API server keeps Events for an hour only.
+            let ids = self.cluster.index().ids();
+            ids.iter().for_each(|id| self.announce_problems(id));
+        } else {
+            self.announced.clear();
+        }
+    }
+
+    fn announce_problems(&mut self, id: &FunctionId) {
+        let index = self.cluster.index();
+        for (workload, problems) in index.problems(id) {
+            let former = self.announced.insert(Uid::clone(&workload.uid), problems.clone()).unwrap_or_default();
+            for problem in problems.iter().filter(|problem| !former.contains(problem)) {
+                tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
+                self.cluster.announcer.problem(workload.reference(), problem);
+            }
+        }
+    }
+
+    /// Publishes the peers: the other pods of the workload that runs this gateway.
+    fn follow_peers(&self) {
+        let (options, index) = (&self.cluster.options, self.cluster.index());
+        let mut own = self.cluster.own_workload();
+        if own.is_none() {
+            // Only until it is found, since it takes a look at every pod.
+            *own = index.owner_of_pod(&options.namespace, &options.pod_name).cloned();
+        }
+        let Some(workload) = own.clone() else { return };
+        drop(own);
+        // Also terminating pods: they still work on requests.
+        let others =
+            index.owned_by(&workload).filter(|pod| *pod.name != *options.pod_name && pod.stage != Stage::Ended);
+        let peer = |pod: &super::pod::PodFacts| {
+            let runs = matches!(pod.stage, Stage::Running | Stage::Terminating);
+            let address = pod.ip.filter(|_| runs).map_or(NOWHERE, |ip| SocketAddr::new(ip, options.peer_port));
+            Peer { name: Arc::clone(&pod.name), address, ready: pod.ready && pod.can_serve() }
+        };
+        let mut peers: Vec<Peer> = others.map(peer).collect();
+        peers.sort_by(|one, other| one.name.cmp(&other.name));
+        let alone = peers.is_empty();
+        self.cluster.alone.send_if_modified(|known| std::mem::replace(known, alone) != alone);
+        self.cluster.peers.send_if_modified(|known| {
+            let changed = **known != *peers;
+            if changed {
+                *known = peers.into();
+            }
+            changed
+        });
+    }
+
+    /// Publishes which gateway nodes should exist: only a scale-down of the gateway's own workload removes one.
+    fn publish_desired(&self) {
+        let Some(workload) = self.cluster.own_workload().clone() else { return };
+        let desired = self.cluster.index().desired_pods(&workload);
+        self.cluster.desired.send_if_modified(|known| {
+            let changed = *known != desired;
+            *known = desired;
+            changed
+        });
+    }
+
+    /// Publishes the workloads that the kernel identifies and the ports that it guards, if they may have changed.
+    fn publish_identities(&mut self) {
+        let options = &self.cluster.options;
+        let Some(salt) = options.salt else { return };
+        let own = self.cluster.own_workload().clone();
+        let workloads = {
+            let mut index = self.cluster.index();
+            if !index.take_identities_changed() && own == self.identified_as {
+                return;
+            }
+            index.identified(&Own {
+                workload: own.as_ref(),
+                namespace: &options.namespace,
+                peer_port: options.peer_port,
+                agent: AGENT,
+            })
+        };
+        self.identified_as = own;
+        let table = IdentityTable::new(salt, &workloads);
+        self.cluster.identities.send_if_modified(|known| {
+            if **known == table {
+                return false;
+            }
+            for (one, other) in table.contested.iter().filter(|pair| !known.contested.contains(pair)) {
+                tracing::error!(
+                    one,
+                    other,
+                    "identity hash collision: both workloads are treated as external; rename one of them"
+                );
+            }
+            *known = Arc::new(table);
+            true
+        });
+    }
+
+    fn contend_for_lease(&mut self) {
+        let cluster = &self.cluster;
+        let options = &cluster.options;
+        let lease = cluster.own_workload().as_ref().map_or(LEASE.to_owned(), |own| own.name.to_string());
+        let candidate = Candidate {
+            namespace: options.namespace.clone(),
+            lease,
+            name: options.pod_name.clone(),
+            ordinal: ordinal(&options.pod_name),
+        };
+        let leads = cluster.leads.clone();
+        let permissions = cluster.permissions.clone();
+        self.followers.spawn(lease::run(cluster.client.clone(), candidate, permissions, leads, self.end.clone()));
+        let announcements = cluster.announcements.lock().take();
+        if let Some(announcements) = announcements {
+            let instance = options.pod_name.clone();
+            let permissions = cluster.permissions.clone();
+            self.followers.spawn(announcements.run(cluster.client.clone(), instance, permissions, self.end.clone()));
+        }
+    }
+}
+
+/// The ordinal of a StatefulSet's pod; 0 for other pods.
+fn ordinal(pod_name: &str) -> u32 {
+    pod_name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordinals_of_pods() {
+        assert_eq!([ordinal("slimfaas-0"), ordinal("slimfaas-12"), ordinal("laptop"), ordinal("a-b")], [0, 12, 0, 0]);
+    }
+}

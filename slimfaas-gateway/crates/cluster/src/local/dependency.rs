@@ -1,0 +1,123 @@
+//! Runs an entry of `processes`: a dependency of functions that is not scaled, such as a database.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::visibility::Trust;
+use slimfaas_runtime::clock;
+use slimfaas_table::probe::{self, Probe, StartPolicy};
+use slimfaas_table::view::Address;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::expand::Placeholders;
+use super::manifest::{ProcessEntry, ProcessPort, ProcessRestart};
+use super::output::OutputSource;
+use super::process::restart_backoff;
+use super::replica::SHUTDOWN_TIMEOUT;
+use super::supervisor::LocalCluster;
+
+/// A day: a database may restore itself for a long time and is not restarted meanwhile.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+enum DependencyEnd {
+    Stopped,
+    Exited { ran: Duration, success: bool },
+}
+
+/// Runs the process, with restarts according to its policy, until `stopping` becomes true.
+pub(super) async fn run(
+    cluster: Arc<LocalCluster>,
+    name: String,
+    output: OutputSource,
+    stopping: watch::Receiver<bool>,
+) {
+    let Some(entry) = cluster.manifest.processes.get(&name) else { return };
+    let mut backoff = restart_backoff();
+    loop {
+        let ended = run_once(&cluster, &name, entry, &output, &stopping).await;
+        cluster.set_process_ready(&name, false);
+        let DependencyEnd::Exited { ran, success } = ended else { return };
+        let again = match entry.restart {
+            ProcessRestart::Always => true,
+            ProcessRestart::OnFailure => !success,
+            ProcessRestart::Never => false,
+        };
+        if !again {
+            return;
+        }
+        tokio::select! {
+            biased;
+            () = stopped(&stopping) => return,
+            () = sleep(backoff.after_run(ran)) => {}
+        }
+    }
+}
+
+async fn stopped(stopping: &watch::Receiver<bool>) {
+    stopping.clone().wait_for(|stopping| *stopping).await.ok();
+}
+
+async fn run_once(
+    cluster: &Arc<LocalCluster>,
+    name: &str,
+    entry: &ProcessEntry,
+    output: &OutputSource,
+    stopping: &watch::Receiver<bool>,
+) -> DependencyEnd {
+    let exhausted = || tracing::warn!(process = name, "no free port in processPorts; waiting");
+    let (_lease, port) = match entry.port {
+        ProcessPort::Absent => (None, None),
+        ProcessPort::Fixed(port) => (None, Some(port)),
+        ProcessPort::Auto => tokio::select! {
+            biased;
+            () = stopped(stopping) => return DependencyEnd::Stopped,
+            lease = cluster.ports.wait(exhausted) => {
+                let port = lease.port();
+                (Some(lease), Some(port))
+            }
+        },
+    };
+    let begin = clock::now();
+    let fill = Placeholders { port, replica: 0 };
+    // Like a pod of the namespace that is not a function.
+    let caller = Caller::Pod { workload: FunctionId::new(cluster.namespace(), name), trust: Trust::Trusted };
+    let mut process = match cluster.launcher.start(&entry.launch, fill, caller, output, None) {
+        Ok(process) => process,
+        Err(error) => {
+            tracing::error!(process = name, program = entry.launch.command[0], %error, "failed to start process");
+            return DependencyEnd::Exited { ran: begin.elapsed(), success: false };
+        }
+    };
+    tracing::info!(process = name, pid = process.pid().as_raw_nonzero(), port, "process started");
+    tokio::select! {
+        biased;
+        () = stopped(stopping) => {
+            process.end(None, SHUTDOWN_TIMEOUT).await;
+            DependencyEnd::Stopped
+        }
+        status = process.ended() => {
+            let success = status.as_ref().is_ok_and(std::process::ExitStatus::success);
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            tracing::warn!(process = name, status, "process exited");
+            DependencyEnd::Exited { ran: begin.elapsed(), success }
+        }
+        never = watch_readiness(cluster, name, port) => match never {},
+    }
+}
+
+/// A process is ready when its port accepts connections, or immediately if it has none.
+async fn watch_readiness(cluster: &LocalCluster, name: &str, port: Option<u16>) -> std::convert::Infallible {
+    if let Some(port) = port {
+        let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let policy = StartPolicy { startup_timeout: STARTUP_TIMEOUT, answer_timeout: Duration::from_secs(1) };
+        while let Err(error) = probe::wait_ready(&address, &Probe::Tcp, policy).await {
+            tracing::warn!(process = name, %error, "dependency is not ready yet");
+        }
+    }
+    cluster.set_process_ready(name, true);
+    std::future::pending().await
+}

@@ -1,0 +1,116 @@
+//! Stops the processes of functions that are not in use, as node agents freeze pods.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use slimfaas_model::freeze::{FreezeState, MayFreeze};
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_runtime::net::connections;
+use tokio::time::{sleep, timeout};
+
+use super::replica::Replica;
+use super::supervisor::LocalCluster;
+
+/// How long no client may be connected before the process is stopped.
+const QUIET: Duration = Duration::from_secs(1);
+/// Between two looks for connections that come past the gateway to a stopped process.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Runs `watch`, which probes the process, whenever that runs.
+pub(super) async fn while_unused<W: Future<Output = Infallible>>(
+    cluster: &LocalCluster,
+    replica: &Replica,
+    process: Pid,
+    port: u16,
+    watch: impl Fn() -> W,
+) -> Infallible {
+    loop {
+        tokio::select! {
+            never = watch() => match never {},
+            unreadable = unused(cluster, replica, port) => if let Err(error) = unreadable {
+                report(cluster, replica, FreezeState::Unfit(format!("connections cannot be counted: {error}")));
+                return watch().await;
+            }
+        }
+        let stopped = Stopped::new(process);
+        report(cluster, replica, FreezeState::Frozen);
+        used(cluster, replica, port).await;
+        drop(stopped);
+        report(cluster, replica, FreezeState::Awake);
+    }
+}
+
+/// A process that continues when this is dropped.
+struct Stopped(Pid);
+
+impl Stopped {
+    fn new(process: Pid) -> Self {
+        // Fails if it has just ended, which its supervisor notices.
+        kill_process_group(process, Signal::STOP).ok();
+        Self(process)
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        kill_process_group(self.0, Signal::CONT).ok();
+    }
+}
+
+/// Resolves once the process may be stopped.
+async fn unused(cluster: &LocalCluster, replica: &Replica, port: u16) -> io::Result<()> {
+    let mut quiet = false;
+    loop {
+        report(cluster, replica, FreezeState::Awake);
+        let is_unused = may_freeze(cluster, replica) && connections::to_port(port)? == 0;
+        if is_unused && quiet {
+            return Ok(());
+        }
+        quiet = is_unused;
+        sleep(QUIET).await;
+    }
+}
+
+/// Resolves once the function is needed, or somebody connects.
+async fn used(cluster: &LocalCluster, replica: &Replica, port: u16) {
+    let mut counted = None;
+    while let Some(function) = cluster.table().view().function(&replica.function).cloned() {
+        let mut changed = pin!(function.live.freezing.changed());
+        changed.as_mut().enable();
+        if function.live.freezing.may_freeze() == MayFreeze::No || is_connected(port, &mut counted) {
+            return;
+        }
+        let _looks_again = timeout(LOOK, changed).await;
+        report(cluster, replica, FreezeState::Frozen);
+    }
+}
+
+/// `counted`: the machine's number of sockets when the connections were last counted, which takes milliseconds. While that
+/// is the same, once a second is enough.
+fn is_connected(port: u16, counted: &mut Option<(u64, Instant)>) -> bool {
+    let now = clock::now();
+    let sockets = connections::sockets_of(Path::new("/proc"), std::process::id()).unwrap_or(0);
+    if counted.is_some_and(|(known, at)| known == sockets && now < at + QUIET) {
+        return false;
+    }
+    *counted = Some((sockets, now));
+    connections::to_port(port).is_ok_and(|count| count > 0)
+}
+
+fn may_freeze(cluster: &LocalCluster, replica: &Replica) -> bool {
+    cluster
+        .table()
+        .view()
+        .function(&replica.function)
+        .is_some_and(|function| function.live.freezing.may_freeze() == MayFreeze::Yes)
+}
+
+fn report(cluster: &LocalCluster, replica: &Replica, state: FreezeState) {
+    if let Some(function) = cluster.table().view().function(&replica.function) {
+        function.live.freezing.report(&replica.pod, state, Tick::of(clock::now()));
+    }
+}

@@ -1,0 +1,223 @@
+//! Starts and ends a child process.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, header};
+use http_body_util::Empty;
+use hyper_util::rt::TokioIo;
+use rustix::process::{Pid, Signal, kill_process_group};
+use slimfaas_model::backoff::Backoff;
+use slimfaas_model::caller::Caller;
+use slimfaas_runtime::net;
+use slimfaas_table::view::Address;
+use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::caller::{LocalCallers, Registration};
+use super::child::SUBCOMMAND;
+use super::expand::Placeholders;
+use super::manifest::Launch;
+use super::output::{KeptOutput, OutputSource};
+use super::state::{STATE_VARIABLE, StateDirectory};
+
+/// For the last output of an ended process.
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) const fn restart_backoff() -> Backoff {
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(30))
+}
+
+/// What all processes of one `up` have in common.
+pub(super) struct Launcher {
+    /// The `slimfaas` program, whose `local-child` ends processes with the gateway. `None`: processes start directly.
+    pub(super) wrapper: Option<PathBuf>,
+    pub(super) state: Arc<StateDirectory>,
+    pub(super) callers: Arc<LocalCallers>,
+}
+
+/// A request that asks a process to end, before SIGTERM.
+pub(super) struct ShutdownRequest {
+    pub(super) address: Address,
+    pub(super) path: String,
+}
+
+/// A running process and its process group, which is killed when this is dropped.
+pub(super) struct ChildProcess {
+    child: Child,
+    group: Pid,
+    state: Arc<StateDirectory>,
+    output: JoinSet<()>,
+    /// The process has ended, and its group was killed.
+    is_over: bool,
+    _registration: Registration,
+}
+
+impl Launcher {
+    /// Must be called on a thread that lives as long as the gateway: Linux treats the end of the thread that started a
+    /// process as the end of its parent. Threads of a blocking pool do not qualify.
+    pub(super) fn start(
+        &self,
+        launch: &Launch,
+        fill: Placeholders,
+        caller: Caller,
+        output: &OutputSource,
+        kept: Option<Arc<KeptOutput>>,
+    ) -> io::Result<ChildProcess> {
+        let mut command = self.command(launch, fill);
+        command.current_dir(&launch.directory).envs(self.environment(launch, fill));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.process_group(0).kill_on_drop(true);
+        let mut child = command.spawn()?;
+        let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
+        let group = pid.expect("a running child has a pid");
+        self.state.record(group);
+        let mut pumps = JoinSet::new();
+        if let Some(pipe) = child.stdout.take() {
+            pumps.spawn(output.clone().pump(pipe, kept.clone()));
+        }
+        if let Some(pipe) = child.stderr.take() {
+            pumps.spawn(output.clone().pump(pipe, kept));
+        }
+        Ok(ChildProcess {
+            child,
+            group,
+            state: Arc::clone(&self.state),
+            output: pumps,
+            is_over: false,
+            _registration: self.callers.register(group, caller),
+        })
+    }
+
+    fn command(&self, launch: &Launch, fill: Placeholders) -> Command {
+        let mut words = launch.command.iter().map(|word| fill.fill(word));
+        match &self.wrapper {
+            Some(wrapper) => {
+                let mut command = Command::new(wrapper);
+                command.arg(SUBCOMMAND).arg(std::process::id().to_string()).args(words);
+                command
+            }
+            None => {
+                let mut command = Command::new(words.next().expect("a valid launch has a program"));
+                command.args(words);
+                command
+            }
+        }
+    }
+
+    /// The manifest's variables, then ours (reference §7.3).
+    fn environment(&self, launch: &Launch, fill: Placeholders) -> BTreeMap<String, String> {
+        let own = launch.environment.iter().map(|(name, value)| (name.clone(), fill.fill(value)));
+        let mut environment: BTreeMap<String, String> = own.collect();
+        if let Some(port) = fill.port {
+            environment.insert("PORT".into(), port.to_string());
+            environment.insert("SLIMFAAS_PORT".into(), port.to_string());
+            environment.entry("ASPNETCORE_URLS".into()).or_insert_with(|| format!("http://127.0.0.1:{port}"));
+        }
+        environment.insert("SLIMFAAS_REPLICA_INDEX".into(), fill.replica.to_string());
+        environment.insert(STATE_VARIABLE.into(), self.state.path().display().to_string());
+        environment
+    }
+}
+
+impl ChildProcess {
+    /// The pid, which is also the id of the process group.
+    pub(super) fn pid(&self) -> Pid {
+        self.group
+    }
+
+    /// Waits for the end of the process, then kills the rest of its group.
+    pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
+        let status = self.child.wait().await;
+        // Immediately, since the id of an empty group can be reused.
+        self.kill_group();
+        self.is_over = true;
+        let pumps = async { while self.output.join_next().await.is_some() {} };
+        timeout(OUTPUT_TIMEOUT, pumps).await.ok();
+        status
+    }
+
+    /// Sends the request, then SIGTERM, and SIGKILL after `limit`.
+    pub(super) async fn end(mut self, request: Option<ShutdownRequest>, limit: Duration) {
+        let polite = async {
+            if let Some(request) = request {
+                tokio::select! {
+                    _ = self.child.wait() => return,
+                    () = request.send() => {}
+                }
+            }
+            // Fails if the process has just ended.
+            kill_process_group(self.group, Signal::TERM).ok();
+            self.child.wait().await.ok();
+        };
+        if timeout(limit, polite).await.is_err() {
+            tracing::warn!(pid = self.group.as_raw_nonzero().get(), "process did not exit in time; killed it");
+            self.kill_group();
+        }
+        self.ended().await.ok();
+    }
+
+    fn kill_group(&self) {
+        kill_process_group(self.group, Signal::KILL).ok();
+    }
+}
+
+impl Drop for ChildProcess {
+    fn drop(&mut self) {
+        if !self.is_over {
+            self.kill_group();
+        }
+        self.state.forget(self.group);
+    }
+}
+
+impl ShutdownRequest {
+    /// Ignores the response, and waits for it only briefly.
+    async fn send(self) {
+        let limit = Duration::from_secs(2);
+        let sent = async {
+            let stream = net::connect(&self.address, limit).await.ok()?;
+            let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
+            let request = Request::post(&self.path).header(header::HOST, self.address.to_string());
+            let request = request.header(header::CONTENT_LENGTH, 0).body(Empty::<Bytes>::new()).ok()?;
+            tokio::select! {
+                answer = sender.send_request(request) => answer.ok().map(|_| ()),
+                _ = connection => None,
+            }
+        };
+        tokio::select! {
+            _ = sent => {}
+            () = sleep(limit) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_runtime::net::TcpListener;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_request_is_a_post() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Socket(listener.local_addr().unwrap());
+        let asking = ShutdownRequest { address: address.clone(), path: "/bye?x=1".into() }.send();
+        let answering = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = vec![0; 1024];
+            let read = stream.read(&mut head).await.unwrap();
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            String::from_utf8(head[..read].to_vec()).unwrap()
+        };
+        let ((), head) = tokio::join!(asking, answering);
+        assert_eq!(head, format!("POST /bye?x=1 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 0\r\n\r\n"));
+    }
+}

@@ -1,0 +1,256 @@
+//! Runs one replica: leases a port, starts the process, probes it, restarts it, and drains it at the end.
+
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Pid;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock;
+use slimfaas_table::probe::{self, HealthPolicy, NeverReady, Probe, StartPolicy};
+use slimfaas_table::start::StartPhase;
+use slimfaas_table::view::{Address, Endpoint, PodState};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::expand::Placeholders;
+use super::freeze;
+use super::manifest::{FunctionEntry, FunctionRuntime, Health, Launch};
+use super::process::{ChildProcess, ShutdownRequest, restart_backoff};
+use super::supervisor::LocalCluster;
+
+/// The exit code of a program that cannot be started, as in shells.
+const NOT_STARTED: i32 = 127;
+
+/// From SIGTERM to SIGKILL unless the manifest specifies it.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Poll interval for the running requests of a draining replica.
+const DRAIN_PERIOD: Duration = Duration::from_millis(10);
+
+/// The shortest drain timeout; functions with a longer request timeout get that.
+const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+
+pub(super) struct Replica {
+    pub(super) function: FunctionId,
+    pub(super) index: u32,
+    pub(super) pod: Arc<str>,
+    /// From the supervisor. A closed channel counts as `Now`.
+    pub(super) stop: watch::Receiver<Stop>,
+}
+
+/// When the supervisor wants the replica to end.
+#[derive(Clone)]
+pub(super) enum Stop {
+    No,
+    /// After the requests on these endpoints, which are in no view any more.
+    Drain(Vec<Arc<Endpoint>>),
+    /// Immediately: the gateway is shutting down.
+    Now,
+}
+
+enum ReplicaEnd {
+    Stopped,
+    /// After this time, for this reason.
+    Exited(Duration, String),
+}
+
+/// Runs the replica until it is stopped, and restarts its process whenever it exits.
+pub(super) async fn run(cluster: Arc<LocalCluster>, replica: Replica) {
+    if let Some(entry) = cluster.entry(&replica.function) {
+        match &entry.runs {
+            FunctionRuntime::Processes(launch) => keep_running(&cluster, &replica, entry, launch).await,
+            FunctionRuntime::External(address) => watch_external(&cluster, &replica, entry, address).await,
+        }
+    }
+    cluster.remove_pod(&replica);
+}
+
+async fn keep_running(cluster: &Arc<LocalCluster>, replica: &Replica, entry: &FunctionEntry, launch: &Launch) {
+    let mut backoff = restart_backoff();
+    loop {
+        let ReplicaEnd::Exited(ran, reason) = run_once(cluster, replica, entry, launch).await else { return };
+        let delay = backoff.after_run(ran);
+        tracing::warn!(pod = %replica.pod, delay_secs = delay.as_secs(), "restarting process after a delay");
+        cluster.set_failed(replica, &reason);
+        tokio::select! {
+            biased;
+            () = replica.stopped() => return,
+            () = sleep(delay) => {}
+        }
+    }
+}
+
+async fn run_once(
+    cluster: &Arc<LocalCluster>,
+    replica: &Replica,
+    entry: &FunctionEntry,
+    launch: &Launch,
+) -> ReplicaEnd {
+    let exhausted = || cluster.set_pod(replica, PodState::Pending(Some("PortRangeExhausted".into())), None);
+    let lease = tokio::select! {
+        biased;
+        () = replica.stopped() => return ReplicaEnd::Stopped,
+        lease = cluster.ports.wait(exhausted) => lease,
+    };
+    let fill = Placeholders { port: Some(lease.port()), replica: replica.index };
+    let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, lease.port())));
+    let begin = clock::now();
+    let caller = Caller::Pod { workload: replica.function.clone(), trust: entry.spec.trust };
+    let (output, kept) = (cluster.replica_source(replica), cluster.replica_output(replica));
+    let mut process = match cluster.launcher.start(launch, fill, caller, &output, kept) {
+        Ok(process) => process,
+        Err(error) => {
+            tracing::error!(pod = %replica.pod, program = launch.command[0], %error, "failed to start process");
+            return ReplicaEnd::Exited(begin.elapsed(), format!("{} cannot be started: {error}", launch.command[0]));
+        }
+    };
+    cluster.note_start(replica, StartPhase::Started);
+    cluster.set_pod(replica, PodState::Starting, Some(address.clone()));
+    let pid = process.pid();
+    tracing::info!(pod = %replica.pod, pid = pid.as_raw_nonzero(), port = lease.port(), "process started");
+    tokio::select! {
+        // A requested end is no crash.
+        biased;
+        () = replica.stopped() => {
+            end(replica, process, entry, &address, fill).await;
+            ReplicaEnd::Stopped
+        }
+        status = process.ended() => {
+            let reason = match &status {
+                Ok(status) => describe(*status, &launch.command[0]),
+                Err(error) => error.to_string(),
+            };
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            tracing::warn!(pod = %replica.pod, status, "process exited unexpectedly");
+            ReplicaEnd::Exited(begin.elapsed(), reason)
+        }
+        never = watch_readiness(cluster, replica, entry, &address, fill, pid) => {
+            let Err(error) = never;
+            tracing::warn!(pod = %replica.pod, %error, "process did not become ready; stopping it");
+            let reason = format!("its process did not become ready: {error}");
+            cluster.set_failed(replica, &reason);
+            process.end(None, SHUTDOWN_TIMEOUT).await;
+            // A slow start must not reset the backoff.
+            ReplicaEnd::Exited(Duration::ZERO, reason)
+        }
+    }
+}
+
+/// Why a process has ended, and where to look.
+fn describe(status: ExitStatus, program: &str) -> String {
+    match (status.code(), status.signal()) {
+        (Some(NOT_STARTED), _) => format!("{program} cannot be started; check that it exists and may be executed"),
+        (Some(code), _) => format!("its process ended with exit code {code}; see its output"),
+        (None, Some(signal)) => format!("its process was killed by signal {signal}"),
+        (None, None) => "its process ended".to_owned(),
+    }
+}
+
+/// Updates the pod's state from the start of its process on; returns only if it never becomes ready.
+async fn watch_readiness(
+    cluster: &LocalCluster,
+    replica: &Replica,
+    entry: &FunctionEntry,
+    address: &Address,
+    fill: Placeholders,
+    process: Pid,
+) -> Result<Infallible, NeverReady> {
+    let probe = Probe::Http { path: fill.fill(&entry.health.path), protocol: entry.spec.protocol };
+    let Health { timeout, startup_timeout, .. } = entry.health;
+    probe::wait_ready(address, &probe, StartPolicy { startup_timeout, answer_timeout: timeout }).await?;
+    cluster.note_start(replica, StartPhase::Listening);
+    cluster.set_pod(replica, PodState::Ready, Some(address.clone()));
+    if entry.spec.freeze_for.is_none() {
+        return Ok(watch_ready(cluster, replica, entry, address, &probe).await);
+    }
+    let watch = || watch_ready(cluster, replica, entry, address, &probe);
+    Ok(freeze::while_unused(cluster, replica, process, fill.port.unwrap_or_default(), watch).await)
+}
+
+async fn watch_ready(
+    cluster: &LocalCluster,
+    replica: &Replica,
+    entry: &FunctionEntry,
+    address: &Address,
+    probe: &Probe,
+) -> Infallible {
+    let policy = HealthPolicy { period: entry.health.period, timeout: entry.health.timeout };
+    let changed = |ready: bool| {
+        tracing::warn!(pod = %replica.pod, ready, "health changed");
+        let state = if ready { PodState::Ready } else { PodState::Starting };
+        cluster.set_pod(replica, state, Some(address.clone()));
+    };
+    probe::watch_health(address, probe, policy, changed).await
+}
+
+/// Drains the replica and ends its process.
+async fn end(
+    replica: &Replica,
+    mut process: ChildProcess,
+    entry: &FunctionEntry,
+    address: &Address,
+    fill: Placeholders,
+) {
+    let drain_timeout = entry.spec.sync_calls.http_timeout.max(DRAIN_TIMEOUT_MIN);
+    let has_ended = tokio::select! {
+        _ = process.ended() => true,
+        drained = timeout(drain_timeout, replica.drained()) => {
+            if drained.is_err() {
+                tracing::warn!(pod = %replica.pod, "drain timeout exceeded; aborting in-flight requests");
+            }
+            false
+        }
+    };
+    if !has_ended {
+        let shutdown = entry.shutdown.as_ref();
+        let request = shutdown.map(|s| ShutdownRequest { address: address.clone(), path: fill.fill(&s.path) });
+        process.end(request, shutdown.map_or(SHUTDOWN_TIMEOUT, |s| s.timeout)).await;
+    }
+    tracing::info!(pod = %replica.pod, "process stopped");
+}
+
+impl Replica {
+    async fn stopped(&self) {
+        let mut stop = self.stop.clone();
+        stop.wait_for(|stop| !matches!(stop, Stop::No)).await.ok();
+    }
+
+    /// Resolves when no request runs on the replica, or when it must end immediately.
+    async fn drained(&self) {
+        let mut stop = self.stop.clone();
+        let Stop::Drain(endpoints) = stop.borrow_and_update().clone() else { return };
+        // Retired endpoints get no new requests.
+        let idle = async {
+            while endpoints.iter().any(|endpoint| endpoint.in_flight() > 0) {
+                sleep(DRAIN_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            () = idle => {}
+            _ = stop.wait_for(|stop| matches!(stop, Stop::Now)) => {}
+        }
+    }
+}
+
+/// Probes the replica of a `debugUrl`, which runs elsewhere.
+async fn watch_external(cluster: &LocalCluster, replica: &Replica, entry: &FunctionEntry, address: &Address) {
+    let fill = Placeholders { port: None, replica: 0 };
+    let probe = Probe::Http { path: fill.fill(&entry.health.path), protocol: entry.spec.protocol };
+    let watching = async {
+        cluster.set_pod(replica, PodState::Starting, Some(address.clone()));
+        while probe::check(address, &probe, entry.health.timeout).await.is_err() {
+            sleep(entry.health.period).await;
+        }
+        cluster.set_pod(replica, PodState::Ready, Some(address.clone()));
+        watch_ready(cluster, replica, entry, address, &probe).await
+    };
+    tokio::select! {
+        () = replica.stopped() => {}
+        never = watching => match never {},
+    }
+}

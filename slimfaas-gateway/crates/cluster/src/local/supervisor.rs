@@ -1,0 +1,463 @@
+//! The local [`Cluster`]: manages the replicas of all functions and their state in the table.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_runtime::clock;
+use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
+use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
+use slimfaas_table::start::StartPhase;
+use slimfaas_table::view::{Address, Endpoint, Pod, PodState};
+use slimfaas_table::{FunctionReport, Table};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+
+use super::caller::LocalCallers;
+use super::dependency;
+use super::jobs::{self, LocalJobs};
+use super::manifest::{FunctionEntry, FunctionRuntime, Manifest};
+use super::output::{KeptOutput, Output, OutputSource};
+use super::ports::Ports;
+use super::process::Launcher;
+use super::replica::{self, Replica, SHUTDOWN_TIMEOUT, Stop};
+use super::state::StateDirectory;
+
+/// Replicas per function, whatever its `ReplicaMax`: the size of the default port pool.
+const REPLICAS_MAX: u32 = 1000;
+
+/// The last output of each replica, which is kept for readers.
+const REPLICA_LOG_BYTES: usize = 64 * 1024;
+
+/// Added to the longest shutdown timeout.
+const STOP_MARGIN: Duration = Duration::from_secs(2);
+
+pub struct LocalOptions {
+    pub output: Output,
+    /// The `slimfaas` program, normally the running one, which ends processes with the gateway (see `child`). `None`:
+    /// processes start directly.
+    pub wrapper: Option<PathBuf>,
+}
+
+/// The functions and processes of a manifest. Starts nothing before [`LocalCluster::run`].
+pub struct LocalCluster {
+    pub(super) manifest: Manifest,
+    namespace: Arc<str>,
+    table: Arc<Table>,
+    functions: BTreeMap<FunctionId, LocalFunction>,
+    processes: BTreeMap<String, AtomicBool>,
+    pub(super) ports: Arc<Ports>,
+    pub(super) launcher: Launcher,
+    output: Output,
+    /// The length of the longest name, to align the output.
+    name_width: usize,
+    /// To `run`. Bounded by `REPLICAS_MAX` per function.
+    starts: mpsc::UnboundedSender<Replica>,
+    starting: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
+    pub(super) local_jobs: LocalJobs,
+    /// Changes with the results of `dependency_ready`.
+    dependencies: watch::Sender<u64>,
+}
+
+struct LocalFunction {
+    entry: FunctionEntry,
+    /// Without arguments, which may be secret.
+    program: Option<Arc<str>>,
+    replicas_max: u32,
+    state: Mutex<SupervisedFunction>,
+    /// Of each replica by its name, over restarts and while it is gone.
+    outputs: Mutex<BTreeMap<Arc<str>, Arc<KeptOutput>>>,
+}
+
+struct SupervisedFunction {
+    requested: u32,
+    /// Oldest first.
+    replicas: Vec<ReplicaState>,
+}
+
+struct ReplicaState {
+    index: u32,
+    pod: Pod,
+    /// Earlier endpoints that may still have running requests.
+    former_endpoints: Vec<Arc<Endpoint>>,
+    stop: watch::Sender<Stop>,
+}
+
+impl LocalCluster {
+    /// Writes every function into `table`, with `ReplicasMin` replicas.
+    pub fn new(
+        manifest: Manifest,
+        state: StateDirectory,
+        table: Arc<Table>,
+        namespace: &str,
+        options: LocalOptions,
+    ) -> Arc<Self> {
+        let functions = manifest.functions.iter().map(|(name, entry)| {
+            let state = Mutex::new(SupervisedFunction { requested: entry.spec.replicas_min, replicas: Vec::new() });
+            let replicas_max = replicas_max(&entry.spec);
+            let program = match &entry.runs {
+                FunctionRuntime::Processes(launch) => launch.command.first().map(|program| program.as_str().into()),
+                FunctionRuntime::External(_) => None,
+            };
+            let (entry, outputs) = (entry.clone(), Mutex::default());
+            (FunctionId::new(namespace, name), LocalFunction { entry, program, replicas_max, state, outputs })
+        });
+        let functions: BTreeMap<FunctionId, LocalFunction> = functions.collect();
+        let (starts, starting) = mpsc::unbounded_channel();
+        let widths = manifest.functions.keys().map(|name| name.len() + "-0".len());
+        let others = manifest.processes.keys().chain(manifest.jobs.keys());
+        let name_width = widths.chain(others.map(String::len)).max().unwrap_or(0);
+        let cluster = Arc::new(Self {
+            namespace: namespace.into(),
+            table,
+            functions,
+            processes: manifest.processes.keys().map(|name| (name.clone(), AtomicBool::new(false))).collect(),
+            ports: Ports::new(manifest.process_ports.clone()),
+            launcher: Launcher { wrapper: options.wrapper, state: Arc::new(state), callers: Arc::default() },
+            output: options.output,
+            name_width,
+            starts,
+            starting: Mutex::new(Some(starting)),
+            local_jobs: LocalJobs::new(namespace, &manifest.jobs),
+            dependencies: watch::Sender::new(0),
+            manifest,
+        });
+        for (id, function) in &cluster.functions {
+            match &function.entry.runs {
+                FunctionRuntime::Processes(_) => cluster.resize(id, function, function.entry.spec.replicas_min),
+                FunctionRuntime::External(address) => cluster.add_external_replica(id, function, address),
+            }
+        }
+        cluster
+    }
+
+    /// Identifies the cluster's processes as callers.
+    pub fn callers(&self) -> Arc<LocalCallers> {
+        Arc::clone(&self.launcher.callers)
+    }
+
+    /// Changes whenever the result of `dependency_ready` may have changed.
+    pub fn dependency_changes(&self) -> watch::Receiver<u64> {
+        self.dependencies.subscribe()
+    }
+
+    /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it once, on a runtime
+    /// whose threads live as long as the gateway.
+    pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
+        let starting = self.starting.lock().take();
+        let mut starting = starting.expect("run is called once");
+        let runs = self.local_jobs.starting.lock().take();
+        let mut runs = runs.expect("run is called once");
+        let mut stop = std::pin::pin!(stop);
+        let stopping = watch::Sender::new(false);
+        let mut tasks = JoinSet::new();
+        for (position, name) in self.manifest.processes.keys().enumerate() {
+            let output = self.source(name, self.functions.len() + position);
+            tasks.spawn(dependency::run(Arc::clone(&self), name.clone(), output, stopping.subscribe()));
+        }
+        loop {
+            tokio::select! {
+                // Nothing starts after the stop.
+                biased;
+                () = &mut stop => break,
+                Some(replica) = starting.recv() => {
+                    tasks.spawn(replica::run(Arc::clone(&self), replica));
+                }
+                Some(run) = runs.recv() => {
+                    tasks.spawn(jobs::run(Arc::clone(&self), run));
+                }
+                Some(ended) = tasks.join_next() => log_panic(ended),
+            }
+        }
+        starting.close();
+        runs.close();
+        self.local_jobs.stop_all();
+        while let Ok(replica) = starting.try_recv() {
+            self.remove_pod(&replica);
+        }
+        stopping.send_replace(true);
+        self.stop_replicas();
+        let all = async {
+            while let Some(ended) = tasks.join_next().await {
+                log_panic(ended)
+            }
+        };
+        if timeout(self.stop_deadline(), all).await.is_err() {
+            tracing::warn!("some processes did not exit in time; killing them");
+        }
+        // Dropping the remaining tasks kills their processes.
+        tasks.shutdown().await;
+    }
+
+    fn stop_deadline(&self) -> Duration {
+        let timeouts = self.manifest.functions.values().filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
+        timeouts.chain([SHUTDOWN_TIMEOUT]).max().unwrap_or(SHUTDOWN_TIMEOUT) + STOP_MARGIN
+    }
+
+    fn stop_replicas(&self) {
+        for (id, function) in &self.functions {
+            let mut state = function.lock();
+            state.requested = 0;
+            for replica in &mut state.replicas {
+                replica.pod.state = PodState::Terminating;
+                replica.stop.send_replace(Stop::Now);
+            }
+            self.publish(id, function, &state);
+        }
+    }
+
+    /// Changes the number of replicas, and updates the table.
+    fn resize(&self, id: &FunctionId, function: &LocalFunction, replicas: u32) {
+        let replicas = replicas.min(function.replicas_max);
+        let mut state = function.lock();
+        state.requested = replicas;
+        let running = state.replicas.iter().filter(|replica| !replica.is_terminating()).count();
+        let running = u32::try_from(running).unwrap_or(u32::MAX);
+        let starts: Vec<Replica> = (running..replicas).map(|_| state.add(id)).collect();
+        let mut stops = Vec::new();
+        for _ in replicas..running {
+            let Some(position) = state.next_to_stop() else { break };
+            let replica = &mut state.replicas[position];
+            replica.pod.state = PodState::Terminating;
+            self.keep_endpoint(id, replica);
+            stops.push((replica.stop.clone(), std::mem::take(&mut replica.former_endpoints)));
+        }
+        // Update the table first, so that a stopping replica gets no new requests.
+        self.publish(id, function, &state);
+        drop(state);
+        for (stop, endpoints) in stops {
+            stop.send_replace(Stop::Drain(endpoints));
+        }
+        for replica in starts {
+            self.start(replica);
+        }
+    }
+
+    /// Remembers the pod's endpoint, which may have running requests after it has left the view.
+    fn keep_endpoint(&self, id: &FunctionId, replica: &mut ReplicaState) {
+        replica.former_endpoints.retain(|endpoint| endpoint.in_flight() > 0);
+        let view = self.table.view();
+        let endpoints = view.function(id).map(|function| &function.endpoints);
+        let present = endpoints.and_then(|all| all.iter().find(|endpoint| endpoint.pod == replica.pod.name));
+        replica.former_endpoints.extend(present.map(Arc::clone));
+    }
+
+    fn add_external_replica(&self, id: &FunctionId, function: &LocalFunction, address: &Address) {
+        let mut state = function.lock();
+        let mut replica = state.add(id);
+        let pod = &mut state.replicas[0].pod;
+        pod.name = format!("{}-debug", id.name).into();
+        pod.address = Some(address.clone());
+        replica.pod = Arc::clone(&pod.name);
+        self.publish(id, function, &state);
+        drop(state);
+        self.start(replica);
+    }
+
+    fn start(&self, replica: Replica) {
+        if let Err(mpsc::error::SendError(replica)) = self.starts.send(replica) {
+            // The cluster has stopped.
+            self.remove_pod(&replica);
+        }
+    }
+
+    /// Sets the state of a pod, unless it is terminating.
+    pub(super) fn set_pod(&self, replica: &Replica, pod_state: PodState, address: Option<Address>) {
+        self.change_pod(replica, pod_state, address, None);
+    }
+
+    /// The process of a replica cannot start, or has ended; it is restarted after a pause.
+    pub(super) fn set_failed(&self, replica: &Replica, message: &str) {
+        self.change_pod(replica, PodState::Failed("CrashLoopBackOff".into()), None, Some(message.into()));
+    }
+
+    fn change_pod(&self, replica: &Replica, pod_state: PodState, address: Option<Address>, message: Option<Arc<str>>) {
+        let Some(function) = self.functions.get(&replica.function) else { return };
+        let mut state = function.lock();
+        let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
+        if known.is_terminating() {
+            return;
+        }
+        self.keep_endpoint(&replica.function, known);
+        known.pod.state = pod_state;
+        known.pod.address = address;
+        known.pod.message = message;
+        self.publish(&replica.function, function, &state);
+    }
+
+    pub(super) fn remove_pod(&self, replica: &Replica) {
+        let Some(function) = self.functions.get(&replica.function) else { return };
+        let mut state = function.lock();
+        state.replicas.retain(|known| known.index != replica.index);
+        self.publish(&replica.function, function, &state);
+    }
+
+    /// Called with the function's lock held, to keep the order of changes.
+    fn publish(&self, id: &FunctionId, function: &LocalFunction, state: &SupervisedFunction) {
+        self.table.put(FunctionReport {
+            id: id.clone(),
+            kind: WorkloadKind::Deployment,
+            spec: Arc::clone(&function.entry.spec),
+            problems: Arc::clone(&function.entry.problems),
+            image: function.program.clone(),
+            replicas_requested: state.requested,
+            autoscaler: None,
+            pods: state.replicas.iter().map(|replica| replica.pod.clone()).collect(),
+        });
+    }
+
+    /// Records that the start of a replica has reached a step.
+    pub(super) fn note_start(&self, replica: &Replica, phase: StartPhase) {
+        self.table.note_start(&replica.function, phase, clock::now());
+    }
+
+    pub(super) fn entry(&self, id: &FunctionId) -> Option<&FunctionEntry> {
+        self.functions.get(id).map(|function| &function.entry)
+    }
+
+    pub(super) fn table(&self) -> &Table {
+        &self.table
+    }
+
+    pub(super) fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    pub(super) fn set_process_ready(&self, name: &str, ready: bool) {
+        if self.processes.get(name).is_some_and(|known| known.swap(ready, Ordering::SeqCst) != ready) {
+            self.dependencies.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    /// The output of a replica, with one colour per function.
+    pub(super) fn replica_source(&self, replica: &Replica) -> OutputSource {
+        let position = self.functions.keys().position(|id| *id == replica.function);
+        self.source(&replica.pod, position.unwrap_or(0))
+    }
+
+    /// Where the output of a replica is kept.
+    pub(super) fn replica_output(&self, replica: &Replica) -> Option<Arc<KeptOutput>> {
+        let mut outputs = self.functions.get(&replica.function)?.outputs.lock();
+        let new = || Arc::new(KeptOutput::new(REPLICA_LOG_BYTES));
+        Some(Arc::clone(outputs.entry(Arc::clone(&replica.pod)).or_insert_with(new)))
+    }
+
+    fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<KeptOutput>, LogError> {
+        let function = self.functions.get(function).ok_or(LogError::Unknown)?;
+        let present: Vec<Pod> = function.lock().replicas.iter().map(|replica| replica.pod.clone()).collect();
+        let outputs = function.outputs.lock();
+        let output = match &wanted.pod {
+            Some(pod) => outputs.get(&**pod),
+            // Of a function that sleeps, the first replica that it had.
+            None => {
+                let telling = logs::most_telling(&present).and_then(|pod| outputs.get(&pod.name));
+                telling.or_else(|| outputs.values().next())
+            }
+        };
+        output.cloned().ok_or(LogError::Unknown)
+    }
+
+    pub(super) fn job_source(&self, job: &FunctionId) -> OutputSource {
+        let position = self.manifest.jobs.keys().position(|name| **name == *job.name).unwrap_or(0);
+        self.source(&job.name, self.functions.len() + self.processes.len() + position)
+    }
+
+    fn source(&self, name: &str, position: usize) -> OutputSource {
+        self.output.source(name, position, self.name_width)
+    }
+}
+
+impl Cluster for LocalCluster {
+    /// Limits the replicas to the function's maximum: `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and
+    /// `ReplicasAtStart`.
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
+        Box::pin(async move {
+            let Scaling { function, to: replicas, .. } = scaling;
+            let found = self.functions.get(function).ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+            self.table.note_start(function, StartPhase::Requested, clock::now());
+            match found.entry.runs {
+                FunctionRuntime::Processes(_) => self.resize(function, found, *replicas),
+                FunctionRuntime::External(_) => {
+                    let mut state = found.lock();
+                    state.requested = (*replicas).min(found.replicas_max);
+                    self.publish(function, found, &state);
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {
+        match name {
+            Dependency::Process(name) => self.processes.get(name).map(|ready| ready.load(Ordering::SeqCst)),
+            Dependency::Workload(_) => None,
+        }
+    }
+
+    fn logs<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        wanted: &'a ReplicaLog,
+    ) -> ClusterFuture<'a, Result<LogStream, LogError>> {
+        let stream = self.find_output(function, wanted).map(|output| {
+            let begin = wanted.tail.map_or(0, |lines| output.last_lines(lines));
+            output.stream(begin, wanted.follow)
+        });
+        Box::pin(std::future::ready(stream))
+    }
+}
+
+impl LocalFunction {
+    fn lock(&self) -> MutexGuard<'_, SupervisedFunction> {
+        self.state.lock()
+    }
+}
+
+impl SupervisedFunction {
+    /// Adds a replica with the lowest free index.
+    fn add(&mut self, id: &FunctionId) -> Replica {
+        let taken = |index: &u32| self.replicas.iter().any(|replica| replica.index == *index);
+        let index = (0..).find(|index| !taken(index)).expect("fewer replicas than numbers");
+        let name: Arc<str> = format!("{}-{index}", id.name).into();
+        let (stop, stopped) = watch::channel(Stop::No);
+        let state = PodState::Pending(None);
+        let pod = Pod { name: Arc::clone(&name), address: None, base_path: None, state, message: None };
+        self.replicas.push(ReplicaState { index, pod, former_endpoints: Vec::new(), stop });
+        Replica { function: id.clone(), index, pod: name, stop: stopped }
+    }
+
+    /// The newest replica that is not ready, or else the newest one.
+    fn next_to_stop(&self) -> Option<usize> {
+        let last = |wanted: &dyn Fn(&ReplicaState) -> bool| self.replicas.iter().rposition(wanted);
+        last(&|r| !r.is_terminating() && !r.pod.is_ready()).or_else(|| last(&|r| !r.is_terminating()))
+    }
+}
+
+impl ReplicaState {
+    fn is_terminating(&self) -> bool {
+        self.pod.state == PodState::Terminating
+    }
+}
+
+/// Reference §7.3.
+fn replicas_max(spec: &FunctionSpec) -> u32 {
+    let floor = spec.replicas_min.max(spec.replicas_at_start);
+    spec.scale
+        .as_ref()
+        .and_then(|scale| scale.replicas_max)
+        .unwrap_or(floor)
+        .clamp(spec.replicas_min.min(REPLICAS_MAX), REPLICAS_MAX)
+}
+
+fn log_panic(ended: Result<(), JoinError>) {
+    if let Err(error) = ended {
+        tracing::error!(%error, "the task of a process panicked; its process was killed");
+    }
+}

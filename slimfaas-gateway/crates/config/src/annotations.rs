@@ -1,0 +1,434 @@
+//! Parses `SlimFaas/…` annotations to a `FunctionSpec`.
+//!
+//! `ANNOTATIONS` defines all annotations. An invalid value never removes a function: it keeps the last valid value,
+//! else the default, and is reported as a [`Problem`]. Invalid visibility and trust are always private and untrusted,
+//! so that a typo exposes nothing and all nodes decide the same.
+
+mod configuration;
+mod json;
+pub(crate) mod lists;
+mod scale;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::ops::RangeInclusive;
+
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec, UpstreamProtocol};
+use slimfaas_model::visibility::{DirectAccess, Trust, Visibility};
+
+use crate::suggest;
+
+const PREFIX: &str = "SlimFaas/";
+const FUNCTION: &str = "SlimFaas/Function";
+
+/// More replicas are most likely a typo, and would harm the whole cluster.
+const REPLICAS_MAX: u32 = 10_000;
+
+/// The original's largest number, often used for "no limit" or "never". In seconds: 68 years.
+const NUMBER_MAX: u32 = i32::MAX as u32;
+
+/// A day. The request holds a slot until its response starts.
+const HTTP_TIMEOUT_SECS_MAX: u32 = 86_400;
+
+/// Problems per function, so that its status and events stay readable.
+const PROBLEMS_MAX: usize = 32;
+
+/// Characters of a value that are quoted in a message.
+const EXCERPT_MAX: usize = 80;
+
+/// One annotation of functions.
+struct Annotation {
+    name: &'static str,
+    allowed: &'static str,
+    default: &'static str,
+    doc: &'static str,
+    read: fn(&mut SpecDraft<'_>, AnnotationText<'_>),
+}
+
+/// The annotation that is being parsed.
+#[derive(Clone, Copy)]
+struct AnnotationText<'a> {
+    key: &'a str,
+    text: &'a str,
+}
+
+/// A spec that is being built.
+struct SpecDraft<'a> {
+    spec: FunctionSpec,
+    /// The fallback for invalid values.
+    last: &'a FunctionSpec,
+    problems: Problems,
+}
+
+/// The default visibility comes before the lists that use it, and new names come before old ones.
+const ANNOTATIONS: &[Annotation] = &[
+    Annotation {
+        name: FUNCTION,
+        allowed: "`true`",
+        default: "",
+        doc: "Makes a workload a function. Not case sensitive; all other values: not a function.",
+        read: |_, _| {},
+    },
+    Annotation {
+        name: "SlimFaas/ReplicasMin",
+        allowed: "0 to 10000",
+        default: "0",
+        doc: "Replicas that keep running without calls.",
+        read: |draft, from| {
+            draft.spec.replicas_min = draft.whole(from, 0..=REPLICAS_MAX, draft.last.replicas_min);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/ReplicasAtStart",
+        allowed: "0 to 10000",
+        default: "1",
+        doc: "Replicas when the function wakes from zero. Functions that depend on it wait until as many are ready.",
+        read: |draft, from| {
+            draft.spec.replicas_at_start = draft.whole(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/TimeoutSecondBeforeSetReplicasMin",
+        allowed: "0 to 2147483647",
+        default: "300",
+        doc: "Seconds without a call after which the function returns to `ReplicasMin`.",
+        read: |draft, from| {
+            let last = u32::try_from(draft.last.idle_timeout.as_secs()).unwrap_or(NUMBER_MAX);
+            let seconds = draft.whole(from, 0..=NUMBER_MAX, last);
+            draft.spec.idle_timeout = std::time::Duration::from_secs(seconds.into());
+        },
+    },
+    Annotation {
+        name: "SlimFaas/FreezeSeconds",
+        allowed: "0 to 2147483647",
+        default: "0",
+        doc: "With node agents: seconds for which pods stay frozen when the function is not needed, before it returns \
+              to `ReplicasMin`. A frozen pod keeps its memory and answers within milliseconds. Pods that `ReplicasMin` \
+              keeps stay frozen without a limit. `0`: they are not frozen ([freezing.md](freezing.md)).",
+        read: |draft, from| {
+            let last = draft.last.freeze_for.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(NUMBER_MAX));
+            let seconds = draft.whole(from, 0..=NUMBER_MAX, last);
+            draft.spec.freeze_for = (seconds > 0).then(|| std::time::Duration::from_secs(seconds.into()));
+        },
+    },
+    Annotation {
+        name: "SlimFaas/NumberParallelRequest",
+        allowed: "1 to 2147483647",
+        default: "no limit for synchronous calls, 10 for asynchronous ones",
+        doc: "Concurrent requests to all pods, from all gateways together. When set, synchronous and asynchronous calls \
+              share the limit ([how it holds](scaling.md#limits-on-parallel-calls)).",
+        read: |draft, from| {
+            draft.spec.parallel.per_function = draft.limit(from, draft.last.parallel.per_function);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/NumberParallelRequestPerPod",
+        allowed: "1 to 2147483647",
+        default: "no limit for synchronous calls, 10 for asynchronous ones",
+        doc: "Concurrent requests to one pod, from all gateways together.",
+        read: |draft, from| {
+            draft.spec.parallel.per_pod = draft.limit(from, draft.last.parallel.per_pod);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "A call to any function counts as a call to this one.",
+        read: |draft, from| draft.spec.wakes_with_any = draft.choice(from, BOOLEANS, draft.last.wakes_with_any),
+    },
+    Annotation {
+        name: "SlimFaas/DependsOn",
+        allowed: "comma-separated names, or a JSON array of them",
+        default: "empty",
+        doc: "What must be ready before the function wakes: functions, other workloads of the namespace, or \
+              `processes:<name>` for a helper process of the local mode. Calls of the function keep them awake too.",
+        read: lists::depends_on,
+    },
+    Annotation {
+        name: "SlimFaas/DefaultVisibility",
+        allowed: VISIBILITIES_DOC,
+        default: "`Public`",
+        doc: "The visibility of everything without a rule of its own. An invalid value counts as `Private`.",
+        read: |draft, from| draft.spec.default_visibility = draft.choice(from, VISIBILITIES, Visibility::Private),
+    },
+    Annotation {
+        name: "SlimFaas/SubscribeEvents",
+        allowed: "comma-separated `[Public:\\|Private:]event`",
+        default: "empty",
+        doc: "Events that the function receives. Without a prefix, `DefaultVisibility` decides who may publish them; \
+              an unknown prefix counts as `Private:`.",
+        read: lists::subscribe_events,
+    },
+    Annotation {
+        name: "SlimFaas/WakeOnEvent",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "An event wakes the function from zero and is delivered once it runs. Otherwise functions at zero get no \
+              events.",
+        read: |draft, from| draft.spec.wake_on_event = draft.choice(from, BOOLEANS, draft.last.wake_on_event),
+    },
+    Annotation {
+        name: "SlimFaas/PathsStartWithVisibility",
+        allowed: "comma-separated `[Public:\\|Private:]/path`",
+        default: "empty",
+        doc: "Visibility of paths, by whole segments: `/admin` covers `/admin/x`, not `/administrator`. The first \
+              matching entry decides. Entries without a prefix have `DefaultVisibility`; an unknown prefix counts as \
+              `Private:`. A private entry also covers other spellings of its path (case, encodings, `;x`), a public \
+              one only its own. A path with a `..` segment (also encoded) or with two leading slashes is private if \
+              any entry or `DefaultVisibility` is. At most 256 entries; with more, all paths that these do not cover \
+              are private.",
+        read: lists::path_rules,
+    },
+    Annotation {
+        name: "SlimFaas/UrlsPathStartWithVisibility",
+        allowed: "as `PathsStartWithVisibility`",
+        default: "empty",
+        doc: "Old name of `SlimFaas/PathsStartWithVisibility`, whose entries come first if both are set.",
+        read: lists::path_rules,
+    },
+    Annotation {
+        name: "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate",
+        allowed: "comma-separated names",
+        default: "empty",
+        doc: "Workloads whose calls to this function count as external.",
+        read: lists::excluded_callers,
+    },
+    Annotation {
+        name: "SlimFaas/DefaultTrust",
+        allowed: TRUSTS_DOC,
+        default: "`Trusted`",
+        doc: "Whether this function's own calls count as internal. An invalid value counts as `Untrusted`.",
+        read: trust,
+    },
+    Annotation {
+        name: "SlimFaas/DefaultTrusted",
+        allowed: TRUSTS_DOC,
+        default: "`Trusted`",
+        doc: "Another name of `SlimFaas/DefaultTrust`. If both are set, `Untrusted` takes precedence.",
+        read: trust,
+    },
+    Annotation {
+        name: "SlimFaas/DirectAccess",
+        allowed: "`ByVisibility`, `Open`, `Guarded`",
+        default: "`ByVisibility`",
+        doc: "With node agents: who may connect to the function's pods directly, without the gateway. `ByVisibility`: \
+              for a private function without public paths its authorized callers, for others everyone. `Open`: \
+              everyone. `Guarded`: only the gateway and the node's own probes, so that limits and scaling apply to \
+              every call.",
+        read: |draft, from| draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, draft.last.direct_access),
+    },
+    Annotation {
+        name: "SlimFaas/Configuration",
+        allowed: "JSON, see below",
+        default: "see below",
+        doc: "Timeouts and retries of synchronous calls, asynchronous calls and events.",
+        read: configuration::read,
+    },
+    Annotation {
+        name: "SlimFaas/Schedule",
+        allowed: "JSON, see below",
+        default: "absent",
+        doc: "Times of day at which the function wakes or its inactivity timeout changes.",
+        read: schedule::read,
+    },
+    Annotation {
+        name: "SlimFaas/Scale",
+        allowed: "JSON, see below",
+        default: "absent",
+        doc: "Scaling by demand or by metrics.",
+        read: scale::read,
+    },
+    Annotation {
+        name: "SlimFaas/AppProtocol",
+        allowed: "`http1`, `h2c` (also written `kubernetes.io/h2c`)",
+        default: "`http1`",
+        doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in gRPC servers.",
+        read: |draft, from| draft.spec.protocol = draft.choice(from, PROTOCOLS, draft.last.protocol),
+    },
+    Annotation {
+        name: "SlimFaas/UpgradeProtocols",
+        allowed: "comma-separated names, without `h2c`",
+        default: "empty",
+        doc: "Protocols besides `websocket` that clients may upgrade a connection to. Requests for other upgrades are \
+              forwarded without them. Traffic on upgraded connections is neither checked nor limited.",
+        read: lists::upgrade_protocols,
+    },
+    Annotation {
+        name: "SlimFaas/OpenApi",
+        allowed: "a path, `none`",
+        default: "tries the usual paths",
+        doc: "Where the function serves its OpenAPI document, which becomes a part of the gateway's `/openapi.json` \
+              ([openapi.md](openapi.md)).",
+        read: api_document,
+    },
+];
+
+const BOOLEANS: &[(&str, bool)] = &[("true", true), ("false", false)];
+const VISIBILITIES: &[(&str, Visibility)] = &[("Public", Visibility::Public), ("Private", Visibility::Private)];
+const VISIBILITIES_DOC: &str = "`Public`, `Private`";
+const TRUSTS: &[(&str, Trust)] = &[("Trusted", Trust::Trusted), ("Untrusted", Trust::Untrusted)];
+const TRUSTS_DOC: &str = "`Trusted`, `Untrusted`";
+const DIRECT_ACCESSES: &[(&str, DirectAccess)] =
+    &[("ByVisibility", DirectAccess::ByVisibility), ("Open", DirectAccess::Open), ("Guarded", DirectAccess::Guarded)];
+const PROTOCOLS: &[(&str, UpstreamProtocol)] =
+    &[("http1", UpstreamProtocol::Http1), ("h2c", UpstreamProtocol::H2c), ("kubernetes.io/h2c", UpstreamProtocol::H2c)];
+
+fn trust(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    if draft.choice(from, TRUSTS, Trust::Untrusted) == Trust::Untrusted {
+        draft.spec.trust = Trust::Untrusted;
+    }
+}
+
+fn api_document(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    let text = from.text.trim();
+    draft.spec.api_document = if text.eq_ignore_ascii_case("none") {
+        ApiDocumentPath::Nowhere
+    } else if text.starts_with('/') && text.parse::<http::uri::PathAndQuery>().is_ok() {
+        ApiDocumentPath::At(text.to_owned())
+    } else {
+        let last = &draft.last.api_document;
+        let used = match last {
+            ApiDocumentPath::Usual => "the usual paths",
+            ApiDocumentPath::At(path) => path,
+            ApiDocumentPath::Nowhere => "none",
+        };
+        draft.problems.bad(from.key, &quoted(from.text), "a path that starts with a slash, or none", used);
+        last.clone()
+    };
+}
+
+/// Whether the workload with these annotations is a function.
+pub fn is_function(annotations: &BTreeMap<String, String>) -> bool {
+    annotations.get(FUNCTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
+}
+
+/// The spec of a new function: invalid values get their defaults.
+pub fn parse(annotations: &BTreeMap<String, String>) -> (FunctionSpec, Vec<Problem>) {
+    parse_with_last_good(annotations, None)
+}
+
+/// The spec of a function: invalid values keep those of `last`, absent ones get their defaults.
+pub fn parse_with_last_good(
+    annotations: &BTreeMap<String, String>,
+    last: Option<&FunctionSpec>,
+) -> (FunctionSpec, Vec<Problem>) {
+    let default = FunctionSpec::default();
+    let last = last.unwrap_or(&default);
+    let mut draft = SpecDraft { spec: FunctionSpec::default(), last, problems: Problems::default() };
+    for annotation in ANNOTATIONS {
+        if let Some(text) = annotations.get(annotation.name) {
+            (annotation.read)(&mut draft, AnnotationText { key: annotation.name, text });
+        }
+    }
+    if draft.spec.has_triggers() {
+        draft.spec.metrics = scale::pod_metrics(&mut draft.problems, annotations);
+    }
+    for key in annotations.keys() {
+        draft.report_if_unknown(key);
+    }
+    (draft.spec, draft.problems.0)
+}
+
+impl SpecDraft<'_> {
+    fn whole(&mut self, from: AnnotationText<'_>, range: RangeInclusive<u32>, used: u32) -> u32 {
+        match from.text.trim().parse() {
+            Ok(number) if range.contains(&number) => number,
+            _ => {
+                let allowed = format!("a whole number from {} to {}", range.start(), range.end());
+                self.problems.bad(from.key, &quoted(from.text), &allowed, &used.to_string());
+                used
+            }
+        }
+    }
+
+    /// A limit of concurrent requests.
+    fn limit(&mut self, from: AnnotationText<'_>, used: Option<u32>) -> Option<u32> {
+        match from.text.trim().parse() {
+            Ok(number) if (1..=NUMBER_MAX).contains(&number) => Some(number),
+            _ => {
+                let allowed = format!("a whole number from 1 to {NUMBER_MAX}");
+                let shown = used.map_or_else(
+                    || "no limit for synchronous calls and 10 for asynchronous ones".to_owned(),
+                    |number| number.to_string(),
+                );
+                self.problems.bad(from.key, &quoted(from.text), &allowed, &shown);
+                used
+            }
+        }
+    }
+
+    /// One of `words`, not case sensitive.
+    fn choice<T: Copy + PartialEq>(&mut self, from: AnnotationText<'_>, words: &[(&str, T)], used: T) -> T {
+        let text = from.text.trim();
+        if let Some((_, value)) = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)) {
+            return *value;
+        }
+        let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
+        let shown = words.iter().find(|(_, value)| *value == used).map_or("", |(word, _)| *word);
+        self.problems.bad(from.key, &quoted(from.text), &allowed.join(" or "), shown);
+        used
+    }
+
+    fn report_if_unknown(&mut self, key: &str) {
+        let is_ours = key.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX));
+        if !is_ours || ANNOTATIONS.iter().any(|annotation| annotation.name == key) {
+            return;
+        }
+        // Compared without the prefix, which would make all names similar.
+        let names = ANNOTATIONS.iter().map(|annotation| &annotation.name[PREFIX.len()..]);
+        let hint = suggest::nearest(&key[PREFIX.len()..], names)
+            .map_or_else(String::new, |name| format!("; did you mean {PREFIX}{name}?"));
+        self.problems.push(key, format!("unknown annotation, ignored{hint}"));
+    }
+}
+
+/// At most [`PROBLEMS_MAX`] problems.
+#[derive(Default)]
+struct Problems(Vec<Problem>);
+
+impl Problems {
+    fn push(&mut self, key: &str, message: String) {
+        match self.0.len() {
+            ..PROBLEMS_MAX => self.0.push(Problem::new(excerpt(key), message)),
+            PROBLEMS_MAX => self.0.push(Problem::new(PREFIX, "there are more problems: fix these first")),
+            _ => {}
+        }
+    }
+
+    fn bad(&mut self, key: &str, found: &str, allowed: &str, used: &str) {
+        self.push(key, unusable(found, allowed, used));
+    }
+}
+
+/// The message about an invalid value.
+pub(crate) fn unusable(found: &str, allowed: &str, used: &str) -> String {
+    format!("found {found}; allowed: {allowed}; used instead: {used}")
+}
+
+/// A user's text for a message: short, on one line.
+pub(crate) fn quoted(text: &str) -> String {
+    format!("{:?}", excerpt(text))
+}
+
+fn excerpt(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// The text of `docs/annotations.md`.
+pub fn reference() -> String {
+    let mut out = include_str!("annotations/head.md").to_owned();
+    for annotation in ANNOTATIONS {
+        let Annotation { name, allowed, default, doc, .. } = annotation;
+        writeln!(out, "| `{name}` | {allowed} | {default} | {doc} |").expect("writing to a string succeeds");
+    }
+    out.push_str(include_str!("annotations/json.md"));
+    out
+}

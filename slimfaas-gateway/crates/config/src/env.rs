@@ -1,0 +1,315 @@
+//! Environment variables to `Config`.
+//!
+//! `options` and `otlp` define all options. Invalid values are all reported at once and prevent the start. Unknown names
+//! that look like options cause a warning.
+
+mod options;
+mod otlp;
+#[cfg(test)]
+mod tests;
+mod unused;
+mod values;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fmt::{self, Write as _};
+use std::time::Duration;
+
+use options::{ConfigDraft, EnvOption, OPTIONS, OptionValue, Orchestrator};
+use otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
+use slimfaas_model::problem::Problem;
+use unused::{UNUSED, UnusedOptions};
+pub use values::{hosts, origins};
+
+use crate::annotations::quoted;
+use crate::suggest;
+use crate::url_template::UrlTemplate;
+use crate::{ClusterSource, Config, CorsOrigins, fixed_functions};
+
+/// Contains a pod's namespace.
+const NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
+
+/// Unknown names with these prefixes cause a warning. Compared in upper case.
+const PREFIXES: &[&str] =
+    &["SLIMFAAS", "SLIMDATA", "WORKERS__", "KESTREL__", "OPENTELEMETRY__", "RAFTCLIENTHANDLER__", "DATA__"];
+
+/// All options, in the order of the reference page.
+fn all_options() -> impl Iterator<Item = &'static EnvOption> {
+    [OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS, METRICS_OPTIONS, LOGS_OPTIONS].into_iter().flatten()
+}
+
+/// A valid configuration.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Loaded {
+    pub config: Config,
+    /// Names that are unknown, unused or given twice.
+    pub warnings: Vec<Problem>,
+}
+
+/// Why there is no valid configuration; the caller exits with 64.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invalid {
+    pub problems: Vec<Problem>,
+    pub warnings: Vec<Problem>,
+}
+
+impl std::error::Error for Invalid {}
+
+impl fmt::Display for Invalid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the environment has invalid options")?;
+        for problem in &self.problems {
+            write!(f, "\n  {problem}")?;
+        }
+        Ok(())
+    }
+}
+
+/// The configuration from this process's environment, which only this file reads.
+pub fn from_process() -> Result<Loaded, Invalid> {
+    from_variables(BTreeMap::new())
+}
+
+/// The configuration for the local mode, whichever orchestrator the variables specify.
+pub fn from_process_for_local() -> Result<Loaded, Invalid> {
+    from_variables(BTreeMap::from([(options::ORCHESTRATOR.to_owned(), "Local".to_owned())]))
+}
+
+/// `given` takes precedence over the process's variables.
+fn from_variables(given: BTreeMap<String, String>) -> Result<Loaded, Invalid> {
+    let (mut vars, not_utf8) = decode(std::env::vars_os());
+    vars.extend(given);
+    add_pod_namespace(&mut vars, std::fs::read_to_string(NAMESPACE_FILE).ok());
+    load_onto(ConfigDraft::default(), vars, not_utf8)
+}
+
+/// The variables that a manifest may refer to; those that are not UTF-8 are omitted.
+pub fn process_variables() -> BTreeMap<String, String> {
+    decode(std::env::vars_os()).0
+}
+
+/// Uses the pod's namespace unless the operator sets one.
+fn add_pod_namespace(vars: &mut BTreeMap<String, String>, pod_namespace: Option<String>) {
+    let option = OPTIONS.iter().find(|option| option.names[0] == options::NAMESPACE).expect("it is an option");
+    let is_given = given(option, vars).iter().any(|given| !given.text.is_empty());
+    if let Some(namespace) = pod_namespace.filter(|_| !is_given) {
+        vars.insert(options::NAMESPACE.to_owned(), namespace);
+    }
+}
+
+/// The variables as text. A value that is not UTF-8 is a problem if its name is an option.
+fn decode(vars: impl IntoIterator<Item = (OsString, OsString)>) -> (BTreeMap<String, String>, Vec<Problem>) {
+    let mut texts = BTreeMap::new();
+    let mut problems = Vec::new();
+    for (name, value) in vars {
+        let Ok(name) = name.into_string() else { continue };
+        match value.into_string() {
+            Ok(text) => {
+                texts.insert(name, text);
+            }
+            Err(_) if all_options().any(|option| option.names.iter().any(|known| is_same(known, &name))) => {
+                problems.push(Problem::new(name, "the value is not UTF-8 text"));
+            }
+            Err(_) => {}
+        }
+    }
+    (texts, problems)
+}
+
+/// The configuration from `vars`. An empty value counts as absent.
+pub fn load(vars: impl IntoIterator<Item = (String, String)>) -> Result<Loaded, Invalid> {
+    load_onto(ConfigDraft::default(), vars, Vec::new())
+}
+
+fn load_onto(
+    mut draft: ConfigDraft,
+    vars: impl IntoIterator<Item = (String, String)>,
+    mut problems: Vec<Problem>,
+) -> Result<Loaded, Invalid> {
+    let vars: BTreeMap<String, String> = vars.into_iter().filter(|(_, text)| !text.trim().is_empty()).collect();
+    let mut warnings = Vec::new();
+    let mut read: BTreeSet<String> = BTreeSet::new();
+    for option in all_options() {
+        let given = given(option, &vars);
+        read.extend(given.iter().flat_map(|given| given.vars.iter().map(|name| (*name).to_owned())));
+        let Some(used) = given.first() else {
+            option.value.parse(&mut draft, option.default).expect("a default is valid");
+            continue;
+        };
+        for other in given.iter().skip(1).filter(|other| other.text != used.text) {
+            let message = format!("ignored: {} is set to another value and takes precedence", used.vars[0]);
+            warnings.push(Problem::new(other.vars[0], message));
+        }
+        if let Err(reason) = option.value.parse(&mut draft, &used.text) {
+            problems.push(Problem::new(used.vars[0], format!("found {}; {reason}", quoted(&used.text))));
+        }
+    }
+    warnings.append(&mut draft.warnings);
+    choose_cluster(&mut draft, &mut problems, &mut warnings);
+    otlp::finish(&mut draft);
+    check_nodes(&draft.config, &mut problems, &mut warnings);
+    warnings.extend(vars.iter().filter(|(name, _)| !read.contains(*name)).filter_map(warn_about));
+    if problems.is_empty() {
+        Ok(Loaded { config: draft.config, warnings })
+    } else {
+        Err(Invalid { problems, warnings })
+    }
+}
+
+/// An option's value in the environment.
+struct Given<'v> {
+    /// One variable, or those of a numbered list.
+    vars: Vec<&'v str>,
+    text: String,
+}
+
+/// All values of `option`, in order of precedence: current names before old ones.
+fn given<'v>(option: &EnvOption, vars: &'v BTreeMap<String, String>) -> Vec<Given<'v>> {
+    let mut all = Vec::new();
+    for &known in option.names {
+        if let Some((name, text)) = vars.get_key_value(known) {
+            all.push(Given { vars: vec![name], text: text.trim().to_owned() });
+        }
+        let other_case = vars.iter().filter(|(name, _)| *name != known && is_same(known, name));
+        all.extend(other_case.map(|(name, text)| Given { vars: vec![name], text: text.trim().to_owned() }));
+        if matches!(option.value, OptionValue::List(..)) && is_hierarchical(known) {
+            all.extend(numbered(known, vars));
+        }
+    }
+    all
+}
+
+/// `Name__0`, `Name__1`, … as one comma-separated text.
+fn numbered<'v>(known: &str, vars: &'v BTreeMap<String, String>) -> Option<Given<'v>> {
+    let mut items: Vec<(u32, &str, &str)> = Vec::new();
+    for (name, text) in vars {
+        if let Some((start, number)) = name.rsplit_once("__")
+            && is_same(known, start)
+            && let Ok(number) = number.parse()
+        {
+            items.push((number, name, text.trim()));
+        }
+    }
+    items.sort_unstable();
+    let text: Vec<&str> = items.iter().map(|(_, _, text)| *text).collect();
+    let vars: Vec<&str> = items.iter().map(|(_, name, _)| *name).collect();
+    if vars.is_empty() { None } else { Some(Given { vars, text: text.join(",") }) }
+}
+
+/// Hierarchical names are not case sensitive, as in .NET; others are.
+fn is_same(known: &str, name: &str) -> bool {
+    if is_hierarchical(known) { known.eq_ignore_ascii_case(name) } else { known == name }
+}
+
+fn is_hierarchical(name: &str) -> bool {
+    name.contains("__")
+}
+
+/// The mount path of the volume in the manifests.
+const KUBERNETES_STORE: &str = "/var/lib/slimfaas";
+
+/// Cluster nodes stop routing to a terminating pod within a second or two; load balancers may take longer.
+const KUBERNETES_DRAIN_DELAY: Duration = Duration::from_secs(5);
+
+/// The orchestrator and the fixed list determine the cluster. The list is validated here, so that the start cannot fail
+/// later.
+fn choose_cluster(draft: &mut ConfigDraft, problems: &mut Vec<Problem>, warnings: &mut Vec<Problem>) {
+    let functions = draft.functions.take();
+    draft.config.cluster = match (draft.orchestrator, functions) {
+        (Orchestrator::Unset | Orchestrator::Fixed, Some(text)) => {
+            // An invalid template was already reported.
+            if let Ok(base) = UrlTemplate::parse(&draft.config.base_function_url) {
+                match fixed_functions::parse(&text, &base, &draft.config.namespace) {
+                    Ok(list) => warnings.extend(list.warnings),
+                    Err(errors) => problems.extend(errors),
+                }
+            }
+            ClusterSource::Fixed(text)
+        }
+        (Orchestrator::Fixed, None) => {
+            let message = format!("the orchestrator is Mock, but {} is not set", fixed_functions::KEY);
+            problems.push(Problem::new(options::ORCHESTRATOR, message));
+            ClusterSource::Fixed(String::new())
+        }
+        (Orchestrator::Unset | Orchestrator::Kubernetes, None) => ClusterSource::Kubernetes,
+        (Orchestrator::Local, None) => ClusterSource::Local,
+        (configured, Some(_)) => {
+            let message =
+                "ignored: another orchestrator is configured; to use the list, set SLIMFAAS_ORCHESTRATOR to Mock";
+            warnings.push(Problem::new(fixed_functions::KEY, message));
+            if configured == Orchestrator::Local { ClusterSource::Local } else { ClusterSource::Kubernetes }
+        }
+    };
+    let is_local = draft.config.cluster == ClusterSource::Local;
+    let default = if is_local { CorsOrigins::Listed(Vec::new()) } else { CorsOrigins::Any };
+    draft.config.cors = draft.cors.take().unwrap_or(default);
+    let is_kubernetes = draft.config.cluster == ClusterSource::Kubernetes;
+    let default = if is_kubernetes { KUBERNETES_DRAIN_DELAY } else { Duration::ZERO };
+    draft.config.drain_delay = draft.drain_delay.unwrap_or(default);
+    if is_kubernetes && draft.config.store_directory.is_none() {
+        draft.config.store_directory = Some(KUBERNETES_STORE.into());
+    }
+}
+
+fn check_nodes(config: &Config, problems: &mut Vec<Problem>, warnings: &mut Vec<Problem>) {
+    if config.peer.nodes.is_empty() {
+        return;
+    }
+    if !matches!(config.cluster, ClusterSource::Fixed(_)) {
+        let message = "ignored: it only applies to a fixed list of functions";
+        warnings.push(Problem::new(options::PEER_NODES, message));
+    } else if config.peer.key_file.is_none() {
+        let message = "gateways need a shared key: set SlimFaas__Peer__KeyFile on all of them";
+        problems.push(Problem::new(options::PEER_NODES, message));
+    }
+}
+
+/// The warning about a variable that no option uses, if it looks like one.
+fn warn_about((name, text): (&String, &String)) -> Option<Problem> {
+    if let Some(unused) = UNUSED.iter().find(|unused| unused.names().any(|known| is_same(known, name))) {
+        return Some(Problem::new(name, format!("this option has no effect: {}", unused.why)));
+    }
+    let upper = name.to_ascii_uppercase();
+    if !PREFIXES.iter().any(|prefix| upper.starts_with(prefix)) || is_service_variable(name, text) {
+        return None;
+    }
+    let known = all_options().flat_map(|option| option.names.iter().copied());
+    let known = known.chain(UNUSED.iter().flat_map(UnusedOptions::names));
+    Some(Problem::new(name, format!("unknown option, ignored{}", suggest::did_you_mean(name, known))))
+}
+
+/// Kubernetes sets variables for each Service: for `slimfaas`, `SLIMFAAS_SERVICE_HOST`,
+/// `SLIMFAAS_SERVICE_PORT_HTTP`, `SLIMFAAS_PORT=tcp://…`, `SLIMFAAS_PORT_5000_TCP_ADDR`.
+fn is_service_variable(name: &str, text: &str) -> bool {
+    if name.ends_with("_SERVICE_HOST") || name.ends_with("_SERVICE_PORT") || name.contains("_SERVICE_PORT_") {
+        return true;
+    }
+    if name.ends_with("_PORT") && text.contains("://") {
+        return true;
+    }
+    name.match_indices("_PORT_").any(|(at, port)| {
+        let mut words = name[at + port.len()..].split('_');
+        let is_number = words.next().is_some_and(|w| !w.is_empty() && w.bytes().all(|b| b.is_ascii_digit()));
+        is_number
+            && matches!(words.next(), Some("TCP" | "UDP" | "SCTP"))
+            && matches!(words.next(), None | Some("PROTO" | "PORT" | "ADDR"))
+            && words.next().is_none()
+    })
+}
+
+/// The text of `docs/configuration.md`.
+pub fn reference() -> String {
+    let mut out = include_str!("env/head.md").to_owned();
+    for EnvOption { names, default, doc, value } in all_options() {
+        let old: Vec<String> = names[1..].iter().map(|name| format!("`{name}`")).collect();
+        let default = if default.is_empty() { "not set".to_owned() } else { format!("`{default}`") };
+        let (name, old, allowed) = (names[0], old.join(", "), value.allowed());
+        writeln!(out, "| `{name}` | {old} | {allowed} | {default} | {doc} |").expect("writing to a string succeeds");
+    }
+    out.push_str(include_str!("env/unused.md"));
+    for unused in UNUSED {
+        let names: Vec<String> = unused.names().map(|name| format!("`{name}`")).collect();
+        writeln!(out, "| {} | {} |", names.join(", "), unused.why).expect("writing to a string succeeds");
+    }
+    out
+}

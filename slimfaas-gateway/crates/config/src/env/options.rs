@@ -1,0 +1,707 @@
+//! The table of options: names, defaults, allowed values, meaning and the reason of each default.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use slimfaas_model::problem::Problem;
+
+use super::otlp::OtlpDraft;
+use super::values;
+use crate::annotations::lists::entries;
+use crate::url_template::UrlTemplate;
+use crate::{Config, CorsOrigins, DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
+
+/// One option.
+pub(super) struct EnvOption {
+    /// The current name first, then older ones in order of precedence.
+    pub(super) names: &'static [&'static str],
+    /// In the syntax of the option; empty: not set.
+    pub(super) default: &'static str,
+    pub(super) doc: &'static str,
+    pub(super) value: OptionValue,
+}
+
+/// How a value is parsed, and where it is stored.
+pub(super) enum OptionValue {
+    Whole(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
+    /// The range is in milliseconds.
+    Seconds(RangeInclusive<u64>, fn(&mut ConfigDraft, Duration)),
+    Bytes(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
+    /// What is allowed, and a parser whose error says what is allowed.
+    Text(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+    /// As `Text`, and may also be given as `Name__0`, `Name__1`, ….
+    List(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+}
+
+use OptionValue::{Bytes, List, Seconds, Text, Whole};
+
+impl OptionValue {
+    pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), String> {
+        let invalid = || format!("allowed: {}", self.allowed());
+        match self {
+            Whole(range, set) => set(draft, values::whole(text, range).ok_or_else(invalid)?),
+            Seconds(range, set) => set(draft, values::duration(text, range).ok_or_else(invalid)?),
+            Bytes(range, set) => set(draft, values::bytes(text, range).ok_or_else(invalid)?),
+            // The default of options that are not set.
+            Text(..) | List(..) if text.is_empty() => {}
+            Text(_, set) | List(_, set) => set(draft, text)?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn allowed(&self) -> String {
+        let show = |range: &RangeInclusive<u64>, show: fn(u64) -> String| {
+            format!("{} to {}", show(*range.start()), show(*range.end()))
+        };
+        match self {
+            Whole(range, _) => show(range, |number| number.to_string()),
+            Seconds(range, _) => show(range, values::show_seconds) + " seconds",
+            Bytes(range, _) => show(range, values::show_bytes),
+            Text(allowed, _) | List(allowed, _) => (*allowed).to_owned(),
+        }
+    }
+}
+
+/// A configuration that is being built. All fields start empty; the options' defaults fill them (a test checks that).
+#[derive(Default)]
+pub(super) struct ConfigDraft {
+    pub(super) config: Config,
+    pub(super) orchestrator: Orchestrator,
+    /// The text of the fixed list.
+    pub(super) functions: Option<String>,
+    /// The default depends on the orchestrator.
+    pub(super) drain_delay: Option<Duration>,
+    /// The default depends on the orchestrator.
+    pub(super) cors: Option<CorsOrigins>,
+    /// Telemetry, whose options depend on each other.
+    pub(super) otlp: OtlpDraft,
+    /// Ignored parts of structured values.
+    pub(super) warnings: Vec<Problem>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Orchestrator {
+    #[default]
+    Unset,
+    Kubernetes,
+    Local,
+    Fixed,
+}
+
+impl Orchestrator {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "kubernetes" => Ok(Self::Kubernetes),
+            "local" | "process" => Ok(Self::Local),
+            "mock" => Ok(Self::Fixed),
+            "docker" => Err("Docker is not supported: list the containers in MOCK_KUBERNETES_FUNCTIONS, or run \
+                             functions as processes with `slimfaas local up`"
+                .to_owned()),
+            _ => Err("allowed: Kubernetes, Local, Process or Mock".to_owned()),
+        }
+    }
+}
+
+pub(super) const NAMESPACE: &str = "SlimFaas__Namespace";
+pub(super) const ORCHESTRATOR: &str = "SlimFaas__Orchestrator";
+pub(super) const PEER_NODES: &str = "SlimFaas__Peer__Nodes";
+
+/// Stores a parsed value.
+pub(super) fn set<T>(field: &mut T, parsed: Result<T, String>) -> Result<(), String> {
+    *field = parsed?;
+    Ok(())
+}
+
+/// A number that the option's range keeps within its type.
+fn narrow<T: TryFrom<u64>>(number: u64) -> T {
+    T::try_from(number).ok().expect("the option's range fits its type")
+}
+
+/// A size that is not set by default.
+fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, String> {
+    values::bytes(text, &range).map(Some).ok_or_else(|| format!("allowed: {allowed}"))
+}
+
+const QUEUE_BYTES: &str = "1MiB to 1024TiB";
+const FILE_BYTES: &str = "0 to 1024TiB";
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const TIB: u64 = 1 << 40;
+pub(super) const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// In the order of the reference page.
+pub(super) const OPTIONS: &[EnvOption] = &[
+    EnvOption {
+        names: &[NAMESPACE, "NAMESPACE"],
+        default: "default",
+        doc: "The gateway's own namespace, whose functions are called by their plain names. When not set, a pod uses \
+              the one it runs in.",
+        value: Text("a namespace's name", |draft, text| set(&mut draft.config.namespace, values::namespace(text))),
+    },
+    EnvOption {
+        names: &["SlimFaas__Namespaces", "SLIMFAAS_NAMESPACES"],
+        default: "",
+        doc: "Further namespaces whose functions are served, as `/function/{name}.{namespace}/…`. The gateway's \
+              service account needs the same Role in each.",
+        value: List("namespaces, separated by commas", |draft, text| {
+            set(&mut draft.config.other_namespaces, entries(text).map(values::namespace).collect())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Hostname", "HOSTNAME"],
+        default: "slimfaas-0",
+        doc: "This gateway's name among its peers. Kubernetes sets it to the pod's name.",
+        value: Text("a pod's name", |draft, text| set(&mut draft.config.pod_name, Ok(text.trim().to_owned()))),
+    },
+    EnvOption {
+        names: &[ORCHESTRATOR, "SLIMFAAS_ORCHESTRATOR"],
+        default: "",
+        doc: "Where functions run: `Kubernetes`; `Local` or `Process`, child processes of the local mode; \
+              `Mock`, the fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` if there is such a list, \
+              else `Kubernetes`.",
+        value: Text("`Kubernetes`, `Local`, `Process`, `Mock`", |draft, text| {
+            set(&mut draft.orchestrator, Orchestrator::parse(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__MockKubernetesFunctions", fixed_functions::KEY],
+        default: "",
+        doc: "A fixed list of functions that run elsewhere, for docker-compose: \
+              `{\"Functions\":[{\"Name\":\"fibonacci\",\"NumberParallelRequest\":1}]}`. Each may have `Annotations` (a \
+              map) and a `Url`. They are not scaled.",
+        value: Text("JSON", |draft, text| set(&mut draft.functions, Ok(Some(text.to_owned())))),
+    },
+    EnvOption {
+        names: &["SlimFaas__BaseFunctionUrl", "BASE_FUNCTION_URL"],
+        default: "http://{pod_ip}:{pod_port}",
+        doc: "The address of functions, with `{function_name}`, `{namespace}`, `{service_name}`, `{pod_name}`, \
+              `{pod_ip}`, `{pod_port}` (the first declared port) or `{pod_port_N}` (counted from 0). A path is \
+              prepended to the request's path. By default each pod's own address, so that the gateway balances \
+              requests and a terminating pod gets none.",
+        value: Text("`http://…`", |draft, text| {
+            // Also stored if it is invalid, so that nothing is checked against another one.
+            text.clone_into(&mut draft.config.base_function_url);
+            UrlTemplate::parse(text).map(drop).map_err(|error| error.to_string())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Ports", "SLIMFAAS_PORTS"],
+        default: "5000",
+        doc: "Ports to listen on; all serve the same. `0` is any free port.",
+        value: List("ports, separated by commas", |draft, text| {
+            set(&mut draft.config.listen.ports, values::ports(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Listen__Address"],
+        default: "::",
+        doc: "Address to listen on. `::` is all addresses, including IPv4; on machines without IPv6 use `0.0.0.0`.",
+        value: Text("an IP address", |draft, text| set(&mut draft.config.listen.address, values::address(text))),
+    },
+    EnvOption {
+        names: &["SlimFaas__Peer__Port"],
+        default: "3262",
+        doc: "Port for the traffic between gateways, on the same address as the other ports. All gateways need the \
+              same. Clients need the key to use it.",
+        value: Whole(1..=65_535, |draft, n| draft.config.peer.port = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Peer__KeyFile"],
+        default: "",
+        doc: "A file with the key that all gateways share, such as a mounted Secret: a line of at least 32 random \
+              characters (`openssl rand -base64 32`). When not set, gateways on Kubernetes create and share the Secret \
+              `slimfaas-peer`; nodes of `SlimFaas__Peer__Nodes` need the file. Further lines \
+              are older keys, which are accepted, and tried if a peer refuses the first. To rotate keys without downtime, insert the new key before the \
+              old one, and remove the old one when every node has reloaded the file (every 5 seconds).",
+        value: Text("a file's path", |draft, text| set(&mut draft.config.peer.key_file, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &[PEER_NODES],
+        default: "",
+        doc: "All gateways, including this one, if functions are a fixed list: \
+              `slimfaas-0=gateway-a:3262,slimfaas-1=gateway-b:3262`, each with its `SlimFaas__Hostname` and the \
+              address of its peer port. All of them must run at the very first start. To remove nodes, restart all of \
+              them with the shorter list. On Kubernetes gateways discover each other.",
+        value: List("`name=host:port`, separated by commas", |draft, text| {
+            set(&mut draft.config.peer.nodes, values::nodes(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Identity__SaltFile"],
+        default: "",
+        doc: "On Kubernetes with node agents: a file with the salt of identities, 32 hexadecimal digits (`openssl rand \
+              -hex 16`), the same for all gateways and agents. With it the gateway asks the kernel for the caller of \
+              each connection. Without it, and on nodes without an agent, callers are identified by the address of \
+              their pod. Read at start.",
+        value: Text("a file's path", |draft, text| set(&mut draft.config.identity_salt_file, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &["SlimFaas__TrafficThreads"],
+        default: "auto",
+        doc: "Threads that serve requests, each with its own listener and connections to functions. `auto` is the \
+              number of processors that the process may use. With a container's CPU limit this is the limit rounded \
+              down (at least 1), which avoids throttling.",
+        value: Text("`auto`, or 1 to 1024", |draft, text| {
+            set(&mut draft.config.traffic_threads, values::threads(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__DirectCalls"],
+        default: "true",
+        doc: "Whether plain calls of functions are passed on without the general HTTP server, which takes more than \
+              twice the CPU time. `false` helps to find out whether a problem comes from that.",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.direct_calls, values::boolean(text))),
+    },
+    EnvOption {
+        names: &["SlimFaas__TrustedProxies"],
+        default: "",
+        doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. Memory, disk and \
+              connections are shared fairly between client addresses. For requests from these proxies, the client is \
+              the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. It never makes \
+              a caller internal.",
+        value: List("IP addresses and networks, separated by commas", |draft, text| {
+            set(&mut draft.config.trusted_proxies, values::networks(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],
+        default: "",
+        doc: "Origins whose pages may call functions and read the responses, as browsers send them, separated by \
+              commas; `*` is any. When not set: `*`, and in the local mode none, so that web pages cannot reach the \
+              programs of a laptop. A page of another origin never has the permissions of the pod whose browser shows it, \
+              unless its origin is listed here (`*` is not enough).",
+        value: Text("`*`, or origins", |draft, text| set(&mut draft.cors, values::origins(text).map(Some))),
+    },
+    EnvOption {
+        names: &["SlimFaas__AllowedHosts"],
+        default: "",
+        doc: "Further host names of the gateway, separated by commas; `.example.com` includes all subdomains. Always \
+              allowed: IP addresses, `localhost`, and in a cluster the names of Services. The local mode rejects \
+              requests for other names, and in a cluster they cannot administer queues. This prevents DNS rebinding, \
+              where a web page makes its own domain resolve to the gateway.",
+        value: List("names, separated by commas", |draft, text| {
+            set(&mut draft.config.allowed_hosts, values::hosts(text))
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__PodScaledUpByDefaultWhenInfrastructureHasNeverCalled",
+            "POD_SCALED_UP_BY_DEFAULT_WHEN_INFRASTRUCTURE_HAS_NEVER_CALLED",
+        ],
+        default: "false",
+        doc: "Functions that were never called count as called when the gateway starts.",
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.awake_when_never_called, values::boolean(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__MetricsScraping__ScrapeIntervalMilliseconds"],
+        default: "5000",
+        doc: "Interval in which the leader reads the metrics that triggers of `SlimFaas/Scale` use, unless the annotation \
+              names another one.",
+        value: Whole(1000..=300_000, |draft, millis| {
+            draft.config.scrape_interval = Duration::from_millis(millis);
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__DrainDelaySeconds"],
+        default: "",
+        doc: "How long new connections are accepted after SIGTERM, while `/ready` fails and responses close their \
+              connections: until the cluster's nodes have removed this pod from their routes. When not set: 5 on \
+              Kubernetes, else 0.",
+        value: Text("0 to 3600 seconds", |draft, text| {
+            let delay = values::duration(text, &(0..=HOUR_MS)).ok_or("allowed: 0 to 3600 seconds")?;
+            draft.drain_delay = Some(delay);
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__DrainTimeoutSeconds"],
+        default: "30",
+        doc: "How long running requests may take after that before they are aborted. Kubernetes kills a pod 30 seconds \
+              after SIGTERM unless its `terminationGracePeriodSeconds` is longer: it must cover both, and 30 seconds \
+              more for queued requests.",
+        value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__Connections", "Kestrel__Limits__MaxConcurrentConnections"],
+        default: "16384",
+        doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 connection. The effective \
+              limit is logged at start. It is lower if the limit of open files (3 for each 8 files) or the container's \
+              memory limit (one for each 128 KiB, so 2048 for 256 MiB) requires it. At the limit, the client address \
+              with most connections loses some, idle ones first.",
+        value: Whole(1..=1_000_000, |draft, n| draft.config.limits.connections = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__HeadersTimeoutSeconds", "Kestrel__Limits__RequestHeadersTimeout"],
+        default: "30",
+        doc: "Timeout for all headers of a request: from its first byte, and for the first request of a connection \
+              (also over HTTP/2) from the start of the connection. Headers fit into a few packets, so slower clients \
+              are most likely attacks.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.headers_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__KeepAliveTimeoutSeconds", "Kestrel__Limits__KeepAliveTimeout"],
+        default: "300",
+        doc: "How long a connection may be idle between two requests. Longer than in load balancers (often 60 \
+              seconds), so that the gateway does not close a connection while they send a request on it.",
+        value: Seconds(1000..=DAY_MS, |draft, time| draft.config.limits.keep_alive_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__HeaderBytes", "Kestrel__Limits__MaxRequestHeadersTotalSize"],
+        default: "64KiB",
+        doc: "All headers of a request together. Twice Kestrel's limit, for tokens and cookies; each connection may \
+              buffer as much.",
+        // hyper requires a buffer of at least 8 KiB.
+        value: Bytes(8 * KIB..=MIB, |draft, n| draft.config.limits.header_bytes = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__BodyBytes", "Kestrel__Limits__MaxRequestBodySize"],
+        default: "16GiB",
+        doc: "A request's body. Bodies are streamed and need no memory, so this only stops endless ones.",
+        value: Bytes(0..=1024 * TIB, |draft, n| draft.config.limits.body_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__BodyBytesPerSecond", "Kestrel__Limits__MinRequestBodyDataRate__BytesPerSecond"],
+        default: "240",
+        doc: "Minimum average rate at which a client must send a body: Kestrel's limit. Slower clients would block a \
+              slot of a function. `0` is no limit.",
+        value: Bytes(0..=GIB, |draft, n| draft.config.limits.body_bytes_per_second = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__BodyRateGraceSeconds", "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod"],
+        default: "10",
+        doc: "Grace period at the start of a body before that rate applies: Kestrel's value, enough for a pause of a \
+              mobile network.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.body_rate_grace = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__BufferedBytes"],
+        default: "24MiB",
+        doc: "Memory for bodies that are buffered: of asynchronous calls, events, jobs, and calls that may be retried. \
+              When it is full, stalled bodies and those of the client with most of them are rejected with 503. Growing \
+              buffers may take up to three times as much, and the manifests give a gateway 256 MiB.",
+        value: Bytes(4 * MIB..=TIB, |draft, n| draft.config.limits.buffered_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__ResponseBytesPerSecond", "Kestrel__Limits__MinResponseDataRate__BytesPerSecond"],
+        default: "240",
+        doc: "Minimum rate at which a client must read a response: Kestrel's limit. Connections of slower clients are \
+              closed, since they block a slot of a function. Time spent waiting for the function does not count. `0` \
+              is no limit.",
+        value: Bytes(0..=GIB, |draft, n| draft.config.limits.response_bytes_per_second = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__ResponseRateGraceSeconds", "Kestrel__Limits__MinResponseDataRate__GracePeriod"],
+        default: "30",
+        doc: "How long a client may read more slowly than that. Kestrel has 5 seconds, plus the time that the pending \
+              bytes need at that rate, which is minutes; 30 cover a phone's change of networks. A client that \
+              disappeared without closing its connection, also one of a quiet WebSocket, is detected within twice this \
+              time.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.response_rate_grace = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__H2Streams", "Kestrel__Limits__Http2__MaxStreamsPerConnection"],
+        default: "256",
+        doc: "Concurrent requests on one HTTP/2 connection. HTTP/2 recommends at least 100; a gRPC client uses one \
+              connection for all its calls.",
+        value: Whole(1..=10_000, |draft, n| draft.config.limits.h2_streams = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__WaitingPerFunction"],
+        default: "10000",
+        doc: "Requests that wait for one function to wake or for a free slot; further ones get 503 at once. At most \
+              half of the effective number of connections, so that one slow function cannot use all of them.",
+        value: Whole(0..=1_000_000, |draft, n| draft.config.limits.waiting_per_function = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__SlotTimeoutSeconds"],
+        default: "120",
+        doc: "The longest wait for a free slot of a running function. The default of `HttpTimeout`, after which \
+              callers give up.",
+        value: Seconds(0..=DAY_MS, |draft, time| draft.config.limits.slot_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__ConnectTimeoutSeconds"],
+        default: "2",
+        doc: "Timeout for connecting to a pod, after which another pod is tried. Within a cluster it takes less than a \
+              millisecond; 2 seconds allow for one lost packet, which is sent again after 1 second.",
+        value: Seconds(10..=MINUTE_MS, |draft, time| draft.config.limits.connect_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__IdleUpstream"],
+        default: "128",
+        doc: "Idle connections per pod and traffic thread: as many requests can start at once without connecting. `0` \
+              keeps none.",
+        value: Whole(0..=10_000, |draft, n| draft.config.limits.idle_upstream = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
+        default: "4",
+        doc: "How long these connections are kept. Shorter than the 5 seconds of Node and uvicorn, which could \
+              otherwise close one while a request is sent.",
+        value: Seconds(0..=HOUR_MS, |draft, time| draft.config.limits.idle_upstream_timeout = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Store__Directory", "SlimData__Directory", "SLIMDATA_DIRECTORY"],
+        default: "",
+        doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
+              Kubernetes, a part of the state directory in the local mode, else none, and then asynchronous calls get \
+              503.",
+        value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__ElementsPerFunction"],
+        default: "1000000",
+        doc: "Unfinished queued requests of one function; beyond it callers get 429. They need disk space, not memory.",
+        value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.function_elements = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__BytesPerFunction"],
+        default: "",
+        doc: "Stored bytes of one function: headers, bodies and dead letters. Dead letters may use a quarter of it, \
+              and the newest one is always kept. When not set: half of `SlimFaas__Queue__Bytes`. In any case a \
+              function may not store more than it leaves free for others.",
+        value: Text(QUEUE_BYTES, |draft, text| {
+            set(&mut draft.config.queue.function_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__Elements"],
+        default: "4000000",
+        doc: "Queued requests of all functions, including dead letters.",
+        value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.total_elements = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__Bytes"],
+        default: "",
+        doc: "Their bytes. When not set: a quarter of the directory's disk, and at most 8 GiB. A gateway that was \
+              away for long needs the space twice, beside the log and unfinished uploads. All gateways need the same value: the one of the last gateway that started applies.",
+        value: Text(QUEUE_BYTES, |draft, text| {
+            set(&mut draft.config.queue.total_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__DeadLetters"],
+        default: "10000",
+        doc: "Requests of one function that are kept after their last attempt failed; beyond it the oldest are \
+              deleted.",
+        value: Whole(0..=1_000_000_000, |draft, n| draft.config.queue.dead_elements = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__DeadLetterAgeSeconds"],
+        default: "604800",
+        doc: "How long dead letters are kept. A week leaves time to investigate. `0` is no limit.",
+        value: Seconds(0..=366 * DAY_MS, |draft, time| draft.config.queue.dead_age = time),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__BodyBytes"],
+        default: "1GiB",
+        doc: "The body of an asynchronous call; beyond it callers get 413. Bodies over 192 KiB are streamed to files \
+              on every gateway and need no memory. `SlimFaas__Limits__BodyBytes` applies too, and no body may be \
+              larger than all bytes that a function may store.",
+        value: Bytes(192 * KIB..=1024 * TIB, |draft, n| draft.config.queue.body_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__DiskReserveBytes"],
+        default: "256MiB",
+        doc: "Space on the store's disk that is reserved for the log and for accepted requests. Asynchronous calls \
+              that would use it get 507.",
+        value: Bytes(0..=1024 * TIB, |draft, n| draft.config.queue.disk_reserve = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__AdminTokenFile"],
+        default: "",
+        doc: "A file whose first line is a token of at least 32 characters, such as a mounted Secret. Requests with it \
+              (`Authorization: Bearer …`) may use `/async-functions/…` of every function, also from outside. It is \
+              reloaded every 5 seconds. Without it only internal callers may.",
+        value: Text("a file's path", |draft, text| set(&mut draft.config.admin_token_file, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &["SlimFaas__ViewerTokenFile"],
+        default: "",
+        doc: "The same for a token with which people see everything on the dashboard except for logs and the content of \
+              queued requests, and change nothing.",
+        value: Text("a file's path", |draft, text| set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &["SlimFaas__EnableFront"],
+        default: "true",
+        doc: "Serve the [dashboard](dashboard.md), and the page at `/` of the gateway's port.",
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.dashboard.is_enabled, values::boolean(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Dashboard__Port"],
+        default: "",
+        doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions have another origin. When \
+              not set: 5001, in the local mode 30019, or any free one if that is in use.",
+        value: Text("0 to 65535", |draft, text| {
+            let port = values::whole(text, &(0..=65_535)).ok_or("allowed: 0 (any free port) to 65535")?;
+            draft.config.dashboard.port = Some(narrow(port));
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Dashboard__Access"],
+        default: "Token",
+        doc: "`Everyone`: the dashboard's port needs no token and makes everybody an administrator. Only for a port that \
+              nothing but an authenticating proxy can reach.",
+        value: Text("`Token`, `Everyone`", |draft, text| {
+            draft.config.dashboard.access = match text.to_ascii_lowercase().as_str() {
+                "token" => DashboardAccess::Token,
+                "everyone" => DashboardAccess::Everyone,
+                _ => return Err("allowed: Token or Everyone".to_owned()),
+            };
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__StatusStream__MaxSseClients"],
+        default: "100",
+        doc: "Concurrent readers of `/status-functions-stream`; further ones get 429. `0` is 10,000.",
+        value: Whole(0..=10_000, |draft, n| {
+            draft.config.dashboard.viewers = if n == 0 { 10_000 } else { narrow(n) };
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
+        default: "1000",
+        doc: "The time between two messages of that stream.",
+        value: Whole(100..=60_000, |draft, n| draft.config.dashboard.interval = Duration::from_millis(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Log__Filter", "RUST_LOG"],
+        default: "info,openraft=off",
+        doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`. `openraft` logs each attempt \
+              to reach an unavailable node; the gateway logs what matters of it.",
+        value: Text("`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`", |draft, text| {
+            let filter = tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
+            let invalid = |_error| "allowed: a level, or part=level, separated by commas".to_owned();
+            set(&mut draft.config.log.filter, filter.map_err(invalid))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Log__Format"],
+        default: "text",
+        doc: "`text` is for people, `json` for log collectors.",
+        value: Text("`text`, `json`", |draft, text| {
+            draft.config.log.format = match text.to_ascii_lowercase().as_str() {
+                "text" => LogFormat::Text,
+                "json" => LogFormat::Json,
+                _ => return Err("allowed: text or json".to_owned()),
+            };
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["NO_COLOR"],
+        default: "",
+        doc: "Any value: no colors, also on a terminal (no-color.org).",
+        value: Text("any", |draft, text| set(&mut draft.config.log.no_color, Ok(!text.is_empty()))),
+    },
+    EnvOption {
+        names: &["SlimFaas__SubscribeEvents", "SLIMFAAS_SUBSCRIBE_EVENTS"],
+        default: "",
+        doc: "Addresses that get events besides functions: `reload=>http://10.0.0.9:5002;http://audit/in,paid=>…`. An \
+              event's path and query are appended to the URL. Every client of the gateway may publish to them; with \
+              `Private:paid=>…` only internal callers of its own namespace may.",
+        value: List("`event=>url;url`, separated by commas", |draft, text| {
+            set(&mut draft.config.event_targets, event_targets::parse(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__AtOnce"],
+        default: "1024",
+        doc: "Events that are being delivered; beyond it publishers get 429. Each may need \
+              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 events.",
+        value: Whole(1..=100_000, |draft, n| draft.config.events.at_once = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__Deliveries"],
+        default: "1024",
+        doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may need a file descriptor \
+              and 128 KiB.",
+        value: Whole(1..=100_000, |draft, n| draft.config.events.deliveries = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__BodyBytes"],
+        default: "500MiB",
+        doc: "An event's body; beyond it publishers get 413. It is kept until its last delivery has ended. \
+              `SlimFaas__Limits__BodyBytes` applies too.",
+        value: Bytes(0..=TIB, |draft, n| draft.config.events.body_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__MemoryBytes"],
+        default: "64KiB",
+        doc: "Larger bodies are kept in files: in the store's directory, or without a store in the system's temporary \
+              directory.",
+        value: Bytes(0..=GIB, |draft, n| draft.config.events.memory_bytes = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__FileBytes"],
+        default: "",
+        doc: "All these files together; beyond it publishers get 429. A client may not use more than it leaves free \
+              for others. When not set: half of the disk, and at most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` \
+              applies too: below it publishers get 507.",
+        value: Text(FILE_BYTES, |draft, text| {
+            set(&mut draft.config.events.file_bytes, size(text, 0..=1024 * TIB, FILE_BYTES))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__StructuredBytes"],
+        default: "16MiB",
+        doc: "The body of a structured CloudEvent, or of a batch, which has to be parsed; beyond it publishers get \
+              413.",
+        value: Bytes(KIB..=GIB, |draft, n| draft.config.events.structured_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__JobsConfiguration", jobs::KEY],
+        default: "",
+        doc: "Jobs and their schedules ([jobs.md](jobs.md)): \
+              `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The format of the first versions \
+              is accepted too.",
+        value: Text("JSON", |draft, text| {
+            let (configuration, warnings) = jobs::parse(text)?;
+            draft.config.jobs_configuration = configuration;
+            draft.warnings.extend(warnings);
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Jobs__RequestBytes"],
+        default: "64KiB",
+        doc: "The body of a request for a run or a schedule; beyond it callers get 413. It is stored in the log of \
+              every gateway, so large input belongs where the run can download it.",
+        value: Bytes(KIB..=128 * KIB, |draft, n| draft.config.jobs.request_bytes = n),
+    },
+    EnvOption {
+        names: &["SlimFaas__Jobs__WaitingPerJob"],
+        default: "1000",
+        doc: "Runs of one job that wait for a slot; beyond it callers get 429.",
+        value: Whole(1..=100_000, |draft, n| draft.config.jobs.waiting_per_job = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Jobs__Waiting"],
+        default: "10000",
+        doc: "Waiting runs of all jobs. Each needs some hundred bytes of memory on every gateway.",
+        value: Whole(1..=100_000, |draft, n| draft.config.jobs.waiting = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Jobs__SchedulesPerJob"],
+        default: "100",
+        doc: "Schedules of one job that were created over HTTP; beyond it callers get 429.",
+        value: Whole(1..=10_000, |draft, n| draft.config.jobs.schedules_per_job = narrow(n)),
+    },
+    EnvOption {
+        names: &["SlimFaas__Jobs__Schedules"],
+        default: "1000",
+        doc: "Schedules of all jobs that were created over HTTP.",
+        value: Whole(1..=10_000, |draft, n| draft.config.jobs.schedules = narrow(n)),
+    },
+];

@@ -1,0 +1,424 @@
+//! Options of telemetry: the names of the OpenTelemetry specification, and those of the original.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::PathAndQuery;
+use slimfaas_model::problem::Problem;
+
+use super::options::OptionValue::{List, Text, Whole};
+use super::options::{ConfigDraft, DAY_MS, EnvOption, MINUTE_MS, set};
+use super::values;
+use crate::annotations::lists::entries;
+use crate::otlp::{Otlp, OtlpProtocol, OtlpTarget, TraceSampler};
+
+const LOCAL_HTTP: &str = "http://localhost:4318";
+const LOCAL_GRPC: &str = "http://localhost:4317";
+const GRPC_PORT: u16 = 4317;
+
+const URL: &str = "`http://…`, `https://…`";
+const PROTOCOLS: &str = "`grpc`, `http/protobuf`";
+const PAIRS: &str = "`name=value`, separated by commas";
+const TIMEOUT: &str = "1 to 3600000 milliseconds";
+const EXPORTERS: &str = "`otlp`, `none`";
+
+/// The options as they are given, before those of all signals and of single ones are put together.
+#[derive(Default)]
+pub(super) struct OtlpDraft {
+    is_enabled: Option<bool>,
+    is_disabled: bool,
+    /// Of the original, which means gRPC.
+    original_endpoint: Option<Uri>,
+    service_name: Option<String>,
+    sampler: Option<SamplerName>,
+    ratio: Option<f64>,
+    all: TargetDraft,
+    traces: TargetDraft,
+    metrics: TargetDraft,
+    logs: TargetDraft,
+}
+
+#[derive(Default)]
+struct TargetDraft {
+    endpoint: Option<Uri>,
+    protocol: Option<OtlpProtocol>,
+    headers: Option<Vec<(String, String)>>,
+    timeout: Option<Duration>,
+    certificate: Option<PathBuf>,
+    /// `OTEL_…_EXPORTER=none`
+    is_off: bool,
+}
+
+#[derive(Clone, Copy)]
+struct SamplerName {
+    /// `None`: that of `OTEL_TRACES_SAMPLER_ARG`.
+    ratio: Option<f64>,
+    follows_caller: bool,
+}
+
+pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
+    EnvOption {
+        names: &["OpenTelemetry__Enable"],
+        default: "",
+        doc: "Whether traces, metrics and logs are exported over OTLP ([telemetry.md](telemetry.md)). When not set: \
+              those with an endpoint.",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))),
+    },
+    EnvOption {
+        names: &["OTEL_SDK_DISABLED"],
+        default: "false",
+        doc: "`true`: nothing is exported, whatever the other options say.",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.otlp.is_disabled, values::boolean(text))),
+    },
+    EnvOption {
+        names: &["OpenTelemetry__Endpoint"],
+        default: "",
+        doc: "A collector that takes OTLP over gRPC, for all signals. Takes precedence over \
+              `OTEL_EXPORTER_OTLP_ENDPOINT`.",
+        value: Text(URL, |draft, text| set(&mut draft.otlp.original_endpoint, endpoint(text))),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_ENDPOINT"],
+        default: "",
+        doc: "A collector for all signals. With `http/protobuf`, `/v1/traces` and so on are appended. When not set: \
+              with `OpenTelemetry__Enable=true` one on this machine.",
+        value: Text(URL, |draft, text| set(&mut draft.otlp.all.endpoint, endpoint(text))),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_PROTOCOL"],
+        default: "",
+        doc: "When not set: `grpc` for port 4317 and for `OpenTelemetry__Endpoint`, else `http/protobuf`.",
+        value: Text(PROTOCOLS, |draft, text| set(&mut draft.otlp.all.protocol, protocol(text))),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_HEADERS"],
+        default: "",
+        doc: "Headers of each export, percent-encoded, such as the token of a collector. They are not logged.",
+        value: Text(PAIRS, |draft, text| {
+            draft.otlp.all.headers = valid_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text);
+            Ok(())
+        }),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_TIMEOUT"],
+        default: "10000",
+        doc: "How long one export may take, in milliseconds. A failed one is repeated after 1 to 30 seconds.",
+        value: Text(TIMEOUT, |draft, text| set(&mut draft.otlp.all.timeout, timeout(text))),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_CERTIFICATE"],
+        default: "",
+        doc: "A PEM file with the authorities that may have signed the collector's certificate. When not set: those of \
+              the system.",
+        value: Text("a file's path", |draft, text| set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))),
+    },
+    EnvOption {
+        names: &["OpenTelemetry__ServiceName", "OTEL_SERVICE_NAME"],
+        default: "",
+        doc: "The resource's `service.name`. When not set: as in `OTEL_RESOURCE_ATTRIBUTES`, else `slimfaas`.",
+        value: Text("any", |draft, text| set(&mut draft.otlp.service_name, Ok(Some(text.to_owned())))),
+    },
+    EnvOption {
+        names: &["OTEL_RESOURCE_ATTRIBUTES"],
+        default: "",
+        doc: "Further attributes of the resource, such as `deployment.environment.name=test`, percent-encoded.",
+        value: Text(PAIRS, |draft, text| set(&mut draft.config.otlp.resource, pairs(text))),
+    },
+    EnvOption {
+        names: &["OTEL_METRIC_EXPORT_INTERVAL"],
+        default: "60000",
+        doc: "Milliseconds between two exports of metrics.",
+        value: Whole(100..=DAY_MS, |draft, ms| draft.config.otlp.metric_interval = Duration::from_millis(ms)),
+    },
+    EnvOption {
+        names: &["OTEL_TRACES_SAMPLER"],
+        default: "",
+        doc: "Which traces are recorded. When not set: as callers say, else up to 100 new ones per second and gateway, \
+              and 1 % beyond that. Cold starts and errors are always recorded, up to 50 per second.",
+        value: Text(SAMPLERS, |draft, text| set(&mut draft.otlp.sampler, sampler(text).map(Some))),
+    },
+    EnvOption {
+        names: &["OTEL_TRACES_SAMPLER_ARG"],
+        default: "",
+        doc: "The share of traces that `traceidratio` records. When not set: `1`.",
+        value: Text("0 to 1", |draft, text| {
+            let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+            set(&mut draft.otlp.ratio, ratio.ok_or_else(|| "allowed: 0 to 1".to_owned()).map(Some))
+        }),
+    },
+    EnvOption {
+        names: &["OpenTelemetry__ExcludedUrls"],
+        default: "/health,/metrics,/ready,/status-function,/wake-function",
+        doc: "Requests whose path starts with one of these have no trace.",
+        value: List("prefixes of paths, separated by commas", |draft, text| {
+            draft.config.otlp.excluded_paths = entries(text).map(str::to_ascii_lowercase).collect();
+            Ok(())
+        }),
+    },
+];
+
+/// The options of one signal, which take precedence over those of all.
+macro_rules! signal_options {
+    ($signal:ident, $name:literal) => {
+        &[
+            EnvOption {
+                names: &[concat!("OTEL_", $name, "_EXPORTER")],
+                default: "otlp",
+                doc: concat!("`none`: no ", stringify!($signal), " are exported."),
+                value: Text(EXPORTERS, |draft, text| set(&mut draft.otlp.$signal.is_off, exporter(text))),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_ENDPOINT")],
+                default: "",
+                doc: concat!("The URL for ", stringify!($signal), ", used as it is."),
+                value: Text(URL, |draft, text| set(&mut draft.otlp.$signal.endpoint, endpoint(text))),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_PROTOCOL")],
+                default: "",
+                doc: concat!("As `OTEL_EXPORTER_OTLP_PROTOCOL`, for ", stringify!($signal), "."),
+                value: Text(PROTOCOLS, |draft, text| set(&mut draft.otlp.$signal.protocol, protocol(text))),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS")],
+                default: "",
+                doc: concat!("As `OTEL_EXPORTER_OTLP_HEADERS`, for ", stringify!($signal), "."),
+                value: Text(PAIRS, |draft, text| {
+                    let name = concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS");
+                    draft.otlp.$signal.headers = valid_headers(draft, name, text);
+                    Ok(())
+                }),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_TIMEOUT")],
+                default: "",
+                doc: concat!("As `OTEL_EXPORTER_OTLP_TIMEOUT`, for ", stringify!($signal), "."),
+                value: Text(TIMEOUT, |draft, text| set(&mut draft.otlp.$signal.timeout, timeout(text))),
+            },
+            EnvOption {
+                names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_CERTIFICATE")],
+                default: "",
+                doc: concat!("As `OTEL_EXPORTER_OTLP_CERTIFICATE`, for ", stringify!($signal), "."),
+                value: Text("a file's path", |draft, text| {
+                    set(&mut draft.otlp.$signal.certificate, Ok(Some(text.into())))
+                }),
+            },
+        ]
+    };
+}
+
+pub(super) const TRACES_OPTIONS: &[EnvOption] = signal_options!(traces, "TRACES");
+pub(super) const METRICS_OPTIONS: &[EnvOption] = signal_options!(metrics, "METRICS");
+pub(super) const LOGS_OPTIONS: &[EnvOption] = signal_options!(logs, "LOGS");
+
+const SAMPLERS: &str = "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
+
+fn sampler(text: &str) -> Result<SamplerName, String> {
+    let (name, follows_caller) = match text.strip_prefix("parentbased_") {
+        Some(name) => (name, true),
+        None => (text, false),
+    };
+    let ratio = match name {
+        "always_on" => Some(1.0),
+        "always_off" => Some(0.0),
+        "traceidratio" => None,
+        _ => return Err(format!("allowed: {SAMPLERS}")),
+    };
+    Ok(SamplerName { ratio, follows_caller })
+}
+
+/// Whether the signal is off.
+fn exporter(text: &str) -> Result<bool, String> {
+    match text {
+        "otlp" => Ok(false),
+        "none" => Ok(true),
+        _ => Err(format!("allowed: {EXPORTERS}")),
+    }
+}
+
+/// Without `user:password@`, which is not used, and would be logged.
+fn endpoint(text: &str) -> Result<Option<Uri>, String> {
+    let url = || {
+        let mut parts = text.parse::<Uri>().ok()?.into_parts();
+        let host = parts.authority.as_ref()?.as_str().rsplit('@').next()?;
+        parts.authority = Some(host.parse().ok()?);
+        Uri::from_parts(parts).ok()
+    };
+    let url = url().filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
+    url.map(Some).ok_or_else(|| "allowed: a URL such as http://collector:4318".to_owned())
+}
+
+fn protocol(text: &str) -> Result<Option<OtlpProtocol>, String> {
+    match text {
+        "grpc" => Ok(Some(OtlpProtocol::Grpc)),
+        "http/protobuf" => Ok(Some(OtlpProtocol::HttpProtobuf)),
+        _ => Err(format!("allowed: {PROTOCOLS}")),
+    }
+}
+
+fn timeout(text: &str) -> Result<Option<Duration>, String> {
+    let ms = values::whole(text, &(1..=60 * MINUTE_MS));
+    ms.map(|ms| Some(Duration::from_millis(ms))).ok_or_else(|| format!("allowed: {TIMEOUT}"))
+}
+
+/// Only warns, since the message about an invalid value would contain it, and it may be a secret.
+fn valid_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Option<Vec<(String, String)>> {
+    let warn = |reason| draft.warnings.push(Problem::new(name, format!("ignored; {reason}")));
+    headers(text).map_err(warn).ok()
+}
+
+fn headers(text: &str) -> Result<Vec<(String, String)>, String> {
+    let headers = pairs(text)?;
+    let is_header = |(name, value): &(String, String)| {
+        http::HeaderName::try_from(name).is_ok() && http::HeaderValue::try_from(value).is_ok()
+    };
+    if headers.iter().all(is_header) { Ok(headers) } else { Err(format!("allowed: headers as {PAIRS}")) }
+}
+
+/// `name=value,name=value`, with percent-encoded values (W3C Baggage).
+fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
+    let pair = |entry: &str| {
+        let (name, value) = entry.split_once('=').filter(|(name, _)| !name.trim().is_empty())?;
+        Some((name.trim().to_owned(), percent_decoded(value.trim())?))
+    };
+    entries(text).map(pair).collect::<Option<_>>().ok_or_else(|| format!("allowed: {PAIRS}"))
+}
+
+fn percent_decoded(text: &str) -> Option<String> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        bytes.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
+        bytes.extend_from_slice(&part.as_bytes()[2..]);
+    }
+    String::from_utf8(bytes).ok()
+}
+
+/// Puts the options together.
+pub(super) fn finish(draft: &mut ConfigDraft) {
+    let given = std::mem::take(&mut draft.otlp);
+    let Otlp { traces, metrics, logs, sampler, service_name, resource, .. } = &mut draft.config.otlp;
+    let named = resource.extract_if(.., |(name, _)| name == "service.name").last().map(|(_, value)| value);
+    *service_name = given.service_name.clone().or(named).unwrap_or_else(|| "slimfaas".to_owned());
+    *traces = given.target(&given.traces, "/v1/traces");
+    *metrics = given.target(&given.metrics, "/v1/metrics");
+    *logs = given.target(&given.logs, "/v1/logs");
+    *sampler = given.sampler.map_or(TraceSampler::Limited, |named| TraceSampler::Ratio {
+        ratio: named.ratio.or(given.ratio).unwrap_or(1.0),
+        follows_caller: named.follows_caller,
+    });
+}
+
+impl OtlpDraft {
+    /// `None`: the signal is not exported.
+    fn target(&self, own: &TargetDraft, path: &str) -> Option<OtlpTarget> {
+        if self.is_disabled || self.is_enabled == Some(false) || own.is_off {
+            return None;
+        }
+        let all = &self.all;
+        let common = self.original_endpoint.as_ref().or(all.endpoint.as_ref());
+        let given = own.endpoint.as_ref().or(common);
+        if given.is_none() && self.is_enabled.is_none() {
+            return None;
+        }
+        let is_original = own.endpoint.is_none() && self.original_endpoint.is_some();
+        let is_grpc = is_original || given.is_some_and(|url| url.port_u16() == Some(GRPC_PORT));
+        let by_default = if is_grpc { OtlpProtocol::Grpc } else { OtlpProtocol::HttpProtobuf };
+        let protocol = own.protocol.or(all.protocol).unwrap_or(by_default);
+        let url = match (given, protocol) {
+            (Some(url), OtlpProtocol::Grpc) => with_path(url, "/"),
+            (Some(url), OtlpProtocol::HttpProtobuf) if own.endpoint.is_some() => url.clone(),
+            (Some(url), OtlpProtocol::HttpProtobuf) => {
+                with_path(url, &format!("{}{path}", url.path().trim_end_matches('/')))
+            }
+            (None, OtlpProtocol::Grpc) => Uri::from_static(LOCAL_GRPC),
+            (None, OtlpProtocol::HttpProtobuf) => with_path(&Uri::from_static(LOCAL_HTTP), path),
+        };
+        Some(OtlpTarget {
+            url,
+            protocol,
+            headers: own.headers.as_ref().or(all.headers.as_ref()).cloned().unwrap_or_default(),
+            timeout: own.timeout.or(all.timeout).expect("it has a default"),
+            certificate: own.certificate.as_ref().or(all.certificate.as_ref()).cloned(),
+        })
+    }
+}
+
+fn with_path(url: &Uri, path: &str) -> Uri {
+    let mut parts = url.clone().into_parts();
+    parts.path_and_query = Some(PathAndQuery::try_from(path).expect("the end of a valid path is one"));
+    Uri::from_parts(parts).expect("a URL with another path is valid")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(pairs: &[(&str, &str)]) -> Otlp {
+        let vars = pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        super::super::load(vars).expect("valid").config.otlp
+    }
+
+    /// The URLs of traces, metrics and logs.
+    #[track_caller]
+    fn check(pairs: &[(&str, &str)], expected: [Option<(&str, OtlpProtocol)>; 3]) {
+        let Otlp { traces, metrics, logs, .. } = load(pairs);
+        let found =
+            [traces, metrics, logs].map(|target| target.map(|target| (target.url.to_string(), target.protocol)));
+        assert_eq!(found, expected.map(|target| target.map(|(url, protocol)| (url.to_owned(), protocol))), "{pairs:?}");
+    }
+
+    #[test]
+    fn targets_follow_the_most_specific_option() {
+        use OtlpProtocol::{Grpc, HttpProtobuf as Http};
+        let all = |url| [Some((url, Grpc)); 3];
+        check(&[], [None; 3]);
+        check(
+            &[("OpenTelemetry__Enable", "true")],
+            [
+                Some(("http://localhost:4318/v1/traces", Http)),
+                Some(("http://localhost:4318/v1/metrics", Http)),
+                Some(("http://localhost:4318/v1/logs", Http)),
+            ],
+        );
+        check(&[("OpenTelemetry__Endpoint", "http://c:9")], all("http://c:9/"));
+        check(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317")], all("http://c:4317/"));
+        let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://c/otlp/");
+        check(
+            &[endpoint, ("OTEL_METRICS_EXPORTER", "none"), ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "http://l:1/x")],
+            [Some(("https://c/otlp/v1/traces", Http)), None, Some(("http://l:1/x", Http))],
+        );
+        check(&[endpoint, ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")], all("https://c/"));
+        let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://user:s3cret@t");
+        check(&[traces], [Some(("http://t/", Http)), None, None]);
+        check(&[endpoint, ("OTEL_SDK_DISABLED", "true"), ("OpenTelemetry__Enable", "true")], [None; 3]);
+        check(&[endpoint, ("OpenTelemetry__Enable", "false")], [None; 3]);
+    }
+
+    #[test]
+    fn headers_are_decoded_and_not_shown() {
+        let otlp = load(&[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c"),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret, x-tenant=1"),
+        ]);
+        let headers = otlp.traces.clone().expect("exported").headers;
+        assert_eq!(headers, [("authorization", "Bearer s3cret"), ("x-tenant", "1")].map(|(a, b)| (a.into(), b.into())));
+        assert!(!serde_json::to_string(&otlp).expect("serializable").contains("s3cret"));
+        for bad in ["a", "=b", "a=%", "a=%zz", "a b=c", "a=%0a", "a=%é"] {
+            assert!(super::headers(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn samplers() {
+        let check = |sampler, argument, expected| {
+            let otlp = load(&[("OTEL_TRACES_SAMPLER", sampler), ("OTEL_TRACES_SAMPLER_ARG", argument)]);
+            assert_eq!(otlp.sampler, expected, "{sampler} {argument}");
+        };
+        check("", "0.5", TraceSampler::Limited);
+        check("always_off", "0.5", TraceSampler::Ratio { ratio: 0.0, follows_caller: false });
+        check("parentbased_traceidratio", "0.5", TraceSampler::Ratio { ratio: 0.5, follows_caller: true });
+        check("traceidratio", "", TraceSampler::Ratio { ratio: 1.0, follows_caller: false });
+    }
+}

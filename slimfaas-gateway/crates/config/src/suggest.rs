@@ -1,0 +1,73 @@
+//! Suggestions for mistyped names.
+
+/// Longer words are not mistyped names.
+const WORD_MAX: usize = 100;
+
+/// The most similar of the `known` names, if any is similar enough. Not case sensitive.
+pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    if word.len() > WORD_MAX {
+        return None;
+    }
+    let word = word.to_ascii_lowercase();
+    known
+        .into_iter()
+        .map(|name| (distance(&word, &name.to_ascii_lowercase()), name))
+        .filter(|(distance, name)| *distance <= tolerance(name))
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, name)| name)
+}
+
+/// `; did you mean X?`, or nothing.
+pub fn did_you_mean<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+    nearest(word, known).map_or_else(String::new, |name| format!("; did you mean {name}?"))
+}
+
+/// One typo per four letters, at least one.
+fn tolerance(name: &str) -> usize {
+    (name.len() / 4).clamp(1, 4)
+}
+
+/// Insertions, deletions and replacements that turn `a` into `b` (Levenshtein).
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, from) in a.chars().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+        for (j, to) in b.iter().enumerate() {
+            let replaced = diagonal + usize::from(from != *to);
+            diagonal = row[j + 1];
+            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
+        }
+    }
+    row[b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distances() {
+        for (a, b, expected) in [("", "", 0), ("", "abc", 3), ("abc", "", 3), ("kitten", "sitting", 3), ("ab", "ba", 2)]
+        {
+            assert_eq!(distance(a, b), expected, "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn the_nearest_name_wins_and_far_ones_are_not_offered() {
+        let known = ["ReplicasMin", "ReplicasAtStart", "Scale", "Schedule"];
+        for (word, expected) in [
+            ("ReplicaMin", Some("ReplicasMin")),
+            ("replicasmin", Some("ReplicasMin")),
+            ("Scales", Some("Scale")),
+            ("Schedules", Some("Schedule")),
+            ("Image", None),
+            ("", None),
+        ] {
+            assert_eq!(nearest(word, known), expected, "{word}");
+        }
+        assert_eq!(nearest(&"x".repeat(WORD_MAX + 1), ["x"]), None);
+    }
+}

@@ -1,0 +1,239 @@
+//! The keys that authenticate the gateways of one cluster: from a file that is reloaded, or shared through the cluster.
+//!
+//! Each line of the file is a key. All are accepted for incoming connections; outgoing ones try them in order. To rotate without downtime, add the new key before the old one everywhere, then remove the old one.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::noise;
+
+/// Shorter texts can be guessed; `openssl rand -base64 32` makes 44 characters.
+const CHARACTERS_MIN: usize = 32;
+
+/// Keys are tried in order for each incoming handshake.
+const KEYS_MAX: usize = 4;
+
+/// More than [`KEYS_MAX`] long lines; a larger file is not a key file.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Kubernetes takes about a minute to update a mounted Secret.
+pub const RELOAD_PERIOD: Duration = Duration::from_secs(5);
+
+/// A new random key, as a line of a key file.
+pub fn generate() -> String {
+    noise::secret::<32>().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct PeerKey([u8; 32]);
+
+impl PeerKey {
+    pub(crate) fn bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for PeerKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PeerKey(…)")
+    }
+}
+
+/// The keys of a key file, the current one first; empty while there is no file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Keys(Vec<PeerKey>);
+
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    #[error("cannot read the key file {}: {source}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("the key file {} is larger than 64 KiB; check that it is the right file", .0.display())]
+    TooLarge(PathBuf),
+    #[error("no key found; add one on a line of its own (`openssl rand -base64 32` makes one)")]
+    None,
+    #[error("key number {0} is shorter than 32 characters; `openssl rand -base64 32` makes one")]
+    TooShort(usize),
+    #[error("more than 4 keys; keep the current and the previous one")]
+    TooMany,
+}
+
+impl KeyError {
+    fn is_absence(&self) -> bool {
+        matches!(self, Self::Read { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+}
+
+impl Keys {
+    /// One key per line; ignores blank lines and lines that start with `#`.
+    pub fn parse(text: &str) -> Result<Self, KeyError> {
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let mut keys = Vec::new();
+        for (index, line) in lines.enumerate() {
+            if index == KEYS_MAX {
+                return Err(KeyError::TooMany);
+            }
+            if line.chars().count() < CHARACTERS_MIN {
+                return Err(KeyError::TooShort(index + 1));
+            }
+            keys.push(PeerKey(noise::digest(&[b"slimfaas peer key\n", line.as_bytes()])));
+        }
+        if keys.is_empty() { Err(KeyError::None) } else { Ok(Self(keys)) }
+    }
+
+    pub fn random() -> Self {
+        Self(vec![PeerKey(noise::secret())])
+    }
+
+    /// The key for outgoing connections.
+    pub(crate) fn current(&self) -> Option<&PeerKey> {
+        self.0.first()
+    }
+
+    pub(crate) fn all(&self) -> &[PeerKey] {
+        &self.0
+    }
+
+    pub(crate) fn accepts(&self, key: &PeerKey) -> bool {
+        self.0.contains(key)
+    }
+}
+
+#[derive(Clone, Debug)]
+pub enum KeySource {
+    /// Reloaded every [`RELOAD_PERIOD`].
+    File(PathBuf),
+    FileEvery(PathBuf, Duration),
+    Fixed(Keys),
+    /// Maintained elsewhere; may be empty at first.
+    Shared(watch::Receiver<Arc<Keys>>),
+}
+
+impl KeySource {
+    /// A missing file is no error: a single gateway needs no key, and a file that appears later is picked up.
+    pub(crate) fn read(&self) -> Result<Keys, KeyError> {
+        match self {
+            Self::Fixed(keys) => Ok(keys.clone()),
+            Self::Shared(shared) => Ok(Keys::clone(&shared.borrow())),
+            Self::File(path) | Self::FileEvery(path, _) => read(path).or_else(|error| match error.is_absence() {
+                true => Ok(Keys::default()),
+                false => Err(error),
+            }),
+        }
+    }
+
+    /// Keeps `keys` up to date and never returns. If the file becomes invalid or is removed, the last keys stay in use.
+    pub(crate) async fn follow(self, keys: watch::Sender<Arc<Keys>>) {
+        let (path, period) = match self {
+            Self::File(path) => (path, RELOAD_PERIOD),
+            Self::FileEvery(path, period) => (path, period),
+            Self::Fixed(_) => return std::future::pending().await,
+            Self::Shared(mut shared) => loop {
+                let now = Arc::clone(&shared.borrow_and_update());
+                replace(&keys, now);
+                if shared.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            },
+        };
+        let mut known_problem = String::new();
+        loop {
+            tokio::time::sleep(period).await;
+            // A few hundred bytes, mostly from the page cache: not worth a thread.
+            match read(&path) {
+                Ok(read) => {
+                    known_problem.clear();
+                    replace(&keys, Arc::new(read));
+                }
+                Err(problem) => {
+                    let problem = problem.to_string();
+                    if problem != known_problem {
+                        let has_key = !keys.borrow().all().is_empty();
+                        tracing::warn!(problem, has_key, "failed to read the peer key; will retry");
+                        known_problem = problem;
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn replace(keys: &watch::Sender<Arc<Keys>>, now: Arc<Keys>) {
+    if keys.send_if_modified(|known| std::mem::replace(known, Arc::clone(&now)) != now) {
+        tracing::info!("peer keys changed");
+    }
+}
+
+fn read(path: &Path) -> Result<Keys, KeyError> {
+    let failed = |source| KeyError::Read { path: path.to_owned(), source };
+    if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
+        return Err(KeyError::TooLarge(path.to_owned()));
+    }
+    Keys::parse(&std::fs::read_to_string(path).map_err(failed)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_one_key_per_line() {
+        let check = |text: &str, expected: Result<usize, &str>| {
+            let found = Keys::parse(text).map(|keys| keys.0.len()).map_err(|error| error.to_string());
+            match (found, expected) {
+                (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{text:?}"),
+                (Err(found), Err(expected)) => assert!(found.starts_with(expected), "{text:?}: {found}"),
+                (found, expected) => panic!("{text:?}: {found:?} instead of {expected:?}"),
+            }
+        };
+        let (one, short) = ("k".repeat(32), "k".repeat(31));
+        check(&one, Ok(1));
+        check(&format!("# from the Secret\n\n  {one}\r\n{one}2\n"), Ok(2));
+        check(&"é".repeat(32), Ok(1));
+        check(&short, Err("key number 1 is shorter"));
+        check(&format!("{one}\n{short}"), Err("key number 2 is shorter"));
+        check("\n# nothing\n", Err("no key found"));
+        check(&format!("{one}\n").repeat(4), Ok(4));
+        check(&format!("{one}\n").repeat(5), Err("more than 4 keys"));
+    }
+
+    #[test]
+    fn ignores_only_surrounding_blanks() {
+        let keys = |text: &str| Keys::parse(text).unwrap();
+        let one = "k".repeat(32);
+        assert_eq!(keys(&one), keys(&format!(" {one}\n")));
+        assert_ne!(keys(&one), keys(&one.to_uppercase()));
+        assert!(keys(&format!("{one}1\n{one}")).accepts(keys(&one).current().unwrap()));
+        assert!(!keys(&format!("{one}1")).accepts(keys(&one).current().unwrap()));
+    }
+
+    #[test]
+    fn accepts_a_missing_file_but_not_an_invalid_one() {
+        let dir = std::env::temp_dir().join(format!("slimfaas-key-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let file = dir.join("key");
+        let source = KeySource::File(file.clone());
+        assert_eq!(source.read().unwrap(), Keys::default());
+        std::fs::write(&file, "short").unwrap();
+        assert!(matches!(source.read(), Err(KeyError::TooShort(1))));
+        std::fs::write(&file, "k".repeat(65 << 10)).unwrap();
+        assert!(matches!(source.read(), Err(KeyError::TooLarge(_))));
+        std::fs::write(&file, "k".repeat(32)).unwrap();
+        assert_eq!(source.read().unwrap(), Keys::parse(&"k".repeat(32)).unwrap());
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn debug_output_hides_keys() {
+        let keys = Keys::parse(&"secret-".repeat(8)).unwrap();
+        assert_eq!(
+            format!("{keys:?} {:?}", KeySource::Fixed(keys.clone())),
+            "Keys([PeerKey(…)]) Fixed(Keys([PeerKey(…)]))"
+        );
+    }
+}

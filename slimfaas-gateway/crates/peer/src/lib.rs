@@ -1,0 +1,209 @@
+//! Encrypted RPC between gateways.
+//!
+//! A gateway opens one connection to each peer that it calls and multiplexes its calls on it. Peers authenticate with a
+//! shared key (`noise`, `handshake`). Requests go to the service that is registered for their [`CallKind`].
+//! Unauthenticated connections get no reply, and `limits` bounds the memory of every connection.
+
+pub mod activity;
+mod client;
+mod dial;
+pub mod digest;
+mod frame;
+mod handshake;
+mod inbox;
+pub mod key;
+mod limits;
+mod link;
+mod noise;
+mod outbox;
+mod pipe;
+mod server;
+mod service;
+mod serving;
+pub mod stats;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+pub use client::PeerClient;
+pub use service::{CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture};
+use slimfaas_model::peer::Peer;
+use slimfaas_runtime::drain;
+use slimfaas_runtime::net::{self, TcpListener};
+use slimfaas_runtime::workers;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use crate::dial::Dialer;
+use crate::handshake::{NAME_BYTES_MAX, VERSIONS, Versions};
+use crate::key::{KeyError, KeySource, Keys};
+use crate::link::PeerLink;
+use crate::server::PeerServer;
+use crate::serving::Services;
+use crate::stats::PeerStats;
+
+#[derive(Clone, Debug)]
+pub struct PeerNetworkOptions {
+    /// Port 0 picks a free one.
+    pub listen: SocketAddr,
+    /// This gateway's name in the membership of its peers; at most 253 bytes.
+    pub name: Arc<str>,
+    pub keys: KeySource,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error("cannot listen on {address} for peers: {source} (is another program using the port?)")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("cannot load the peer key: {0}")]
+    Key(#[from] KeyError),
+    #[error("the name on the peer port is longer than 253 bytes")]
+    Name,
+}
+
+/// This gateway on the peer port: bound, not yet running.
+pub struct PeerNetwork {
+    listener: std::net::TcpListener,
+    address: SocketAddr,
+    services: Arc<Services>,
+    connector: PeerConnector,
+}
+
+impl PeerNetwork {
+    /// Reads the keys and binds the port; needs no runtime. Without a key file no peer can connect or be reached.
+    pub fn bind(options: PeerNetworkOptions) -> Result<Self, BindError> {
+        let connector = PeerConnector::new(options.name, options.keys)?;
+        let failed = |source| BindError::Listen { address: options.listen, source };
+        net::check_unused(options.listen).map_err(failed)?;
+        let listener = net::listen(options.listen).map_err(failed)?;
+        let address = listener.local_addr().map_err(failed)?;
+        Ok(Self { listener, address, services: Arc::default(), connector })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.connector.name
+    }
+
+    /// The bound address, with the actual port.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Its calls wait, within their deadlines, until the port runs.
+    pub fn client(&self) -> PeerClient {
+        self.connector.client()
+    }
+
+    pub fn stats(&self) -> Arc<PeerStats> {
+        Arc::clone(&self.connector.stats)
+    }
+
+    /// Handles calls of `kind` with `service`, which replaces an earlier registration.
+    pub fn register(&self, kind: CallKind, service: Arc<dyn PeerService>) {
+        self.services.register(kind, service);
+    }
+
+    /// Serves and calls peers until the drain starts; resolves when the running calls have ended, or at the drain's
+    /// deadline. Connections to peers that leave `membership` are closed.
+    pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) -> io::Result<()> {
+        let Self { listener, services, connector, .. } = self;
+        let listener = TcpListener::from_std(listener)?;
+        let server = PeerServer {
+            versions: connector.versions,
+            keys: connector.keys.subscribe(),
+            services,
+            stats: Arc::clone(&connector.stats),
+            logged: Arc::default(),
+        };
+        tokio::join!(server.run(listener, drain.clone()), connector.run(membership, drain));
+        Ok(())
+    }
+}
+
+/// Calls peers without accepting connections; the node agent needs no more.
+pub struct PeerConnector {
+    name: Arc<str>,
+    versions: Versions,
+    source: KeySource,
+    keys: watch::Sender<Arc<Keys>>,
+    stats: Arc<PeerStats>,
+    client: PeerClient,
+    links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
+}
+
+impl PeerConnector {
+    /// Reads the keys; needs no runtime.
+    pub fn new(name: Arc<str>, source: KeySource) -> Result<Self, BindError> {
+        if name.len() > NAME_BYTES_MAX {
+            return Err(BindError::Name);
+        }
+        let keys = watch::Sender::new(Arc::new(source.read()?));
+        let stats = Arc::new(PeerStats::default());
+        let (client, links) = PeerClient::new(&stats);
+        Ok(Self { name, versions: VERSIONS, source, keys, stats, client, links })
+    }
+
+    /// Its calls wait, within their deadlines, until the connector runs.
+    pub fn client(&self) -> PeerClient {
+        self.client.clone()
+    }
+
+    /// As [`PeerNetwork::run`], without serving.
+    pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
+        let Self { name, versions, source, keys, stats, client, links } = self;
+        let dialer = Dialer { client, name, versions, keys: keys.subscribe(), stats };
+        tokio::select! {
+            biased; // keys are reloaded until the last link has ended
+            () = run_links(dialer, links, membership, drain) => {}
+            () = source.follow(keys) => {}
+        }
+    }
+}
+
+/// Runs every link that the client creates; after the drain's start, resolves when the last one has ended.
+async fn run_links(
+    dialer: Dialer,
+    mut links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
+    mut membership: watch::Receiver<Arc<[Peer]>>,
+    mut drain: drain::Watch,
+) {
+    let mut running = JoinSet::new();
+    let mut members = BTreeSet::new();
+    membership.mark_changed();
+    loop {
+        tokio::select! {
+            biased; // links end before new ones start
+            () = drain.signaled() => break,
+            Some(ended) = running.join_next() => drop(workers::unless_panicked(ended)),
+            Ok(()) = membership.changed() => {
+                let now: BTreeSet<SocketAddr> = membership.borrow_and_update().iter().map(|peer| peer.address).collect();
+                members.difference(&now).for_each(|left| dialer.client.leave(*left));
+                members = now;
+            }
+            Some(link) = links.recv() => {
+                running.spawn(dialer.clone().run(link));
+            }
+        }
+    }
+    dialer.client.close();
+    links.close();
+    while let Some(link) = links.recv().await {
+        running.spawn(dialer.clone().run(link));
+    }
+    tokio::select! {
+        biased; // prefer an orderly end
+        () = async { while running.join_next().await.is_some() {} } => {}
+        () = drain.forced() => {}
+    }
+}
+
+/// For `tests/fuzz`: reads `bytes` as the frames of a peer, up to the first error.
+#[cfg(fuzzing)]
+pub fn read_frames(bytes: &[u8]) {
+    frame::Frames(bytes).for_each(drop);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,219 @@
+//! The kinds of calls, the services that handle them, and the ways in which a call ends.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+/// The subject of a call. Its number is part of the wire format and is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum CallKind {
+    /// The activity of the calling gateway's functions.
+    Activity = 1,
+    /// Raft messages and entries.
+    Raft = 2,
+    /// Parts of a snapshot, sent to the peer.
+    Snapshot = 3,
+    /// Parts of a request body, sent to the peer.
+    BodyWrite = 4,
+    /// Parts of a request body, read from the peer.
+    BodyRead = 5,
+    /// The identity policy, read by node agents.
+    Agent = 6,
+    /// Places of functions that limit their parallel calls.
+    Permits = 7,
+    /// Pods that may be frozen, reported by node agents.
+    Freeze = 8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PayloadLimits {
+    pub request: usize,
+    pub reply: usize,
+}
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+impl CallKind {
+    pub const ALL: [Self; 8] = [
+        Self::Activity,
+        Self::Raft,
+        Self::Snapshot,
+        Self::BodyWrite,
+        Self::BodyRead,
+        Self::Agent,
+        Self::Permits,
+        Self::Freeze,
+    ];
+
+    /// Transfers are split into calls of 1 MiB: large enough to make the overhead negligible, small enough for a dozen
+    /// of them within the memory limit of a connection.
+    pub fn limits(self) -> PayloadLimits {
+        match self {
+            // About ten thousand functions; more are split.
+            Self::Activity => PayloadLimits { request: MIB, reply: 64 },
+            // An entry contains every proposal that waited for a disk sync.
+            Self::Raft => PayloadLimits { request: 8 * MIB, reply: 16 * KIB },
+            Self::Snapshot | Self::BodyWrite => PayloadLimits { request: MIB + 4 * KIB, reply: 4 * KIB },
+            Self::BodyRead => PayloadLimits { request: 4 * KIB, reply: MIB + 4 * KIB },
+            // The whole policy, up to the capacity of the BPF maps.
+            Self::Agent => PayloadLimits { request: 4 * KIB, reply: 3 * MIB },
+            // A thousand pods of a node, with names of the greatest length.
+            Self::Freeze => PayloadLimits { request: MIB, reply: 16 * KIB },
+            // Small: these calls wait for others to end, and must not delay transfers.
+            Self::Permits => PayloadLimits { request: 16 * KIB, reply: 16 * KIB },
+        }
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Activity => "activity",
+            Self::Raft => "raft",
+            Self::Snapshot => "snapshot",
+            Self::BodyWrite => "body-write",
+            Self::BodyRead => "body-read",
+            Self::Agent => "agent",
+            Self::Permits => "places",
+            Self::Freeze => "freeze",
+        }
+    }
+
+    pub(crate) fn index(self) -> usize {
+        usize::from(self as u8) - 1
+    }
+
+    pub(crate) fn of(code: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| *kind as u8 == code)
+    }
+}
+
+pub type ServiceFuture<'a> = BoxFuture<'a, Result<Bytes, ServiceError>>;
+
+pub trait PeerService: Send + Sync + 'static {
+    /// `from` is the name that the caller claims; only its key is verified. Calls run concurrently and unordered. The
+    /// future is dropped when the caller cancels, the deadline passes or the connection ends: work that must not stop
+    /// half-way belongs in a task of its own.
+    fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_>;
+}
+
+/// The message is for people and is cut at 512 bytes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ServiceError(pub String);
+
+pub(crate) const ERROR_BYTES_MAX: usize = 512;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// No service has seen the request: it can be retried, on this or another peer.
+    #[error("not done: {0}")]
+    NotDone(NotDone),
+    /// The request was sent: it may have been processed, may still run, or may never have arrived.
+    #[error("outcome unknown: {0}")]
+    Unknown(Lost),
+    #[error("failed on the peer: {0}")]
+    Failed(ServiceError),
+}
+
+impl CallError {
+    /// Whether a retry cannot process the request twice.
+    pub fn is_repeatable(&self) -> bool {
+        matches!(self, Self::NotDone(_))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotDone {
+    #[error("payload too large for its kind")]
+    TooLarge,
+    #[error("too many connections to peers")]
+    TooManyPeers,
+    #[error("timed out before the request was sent")]
+    Deadline,
+    #[error("peer unreachable: {0}")]
+    Unreachable(Arc<str>),
+    /// The peer's machine answers, and no process listens there.
+    #[error("the peer is not running")]
+    NotRunning,
+    #[error("connection lost before the request was sent")]
+    Disconnected,
+    #[error("this gateway or the peer is shutting down")]
+    Closing,
+    #[error("the peer is overloaded")]
+    Busy,
+    #[error("the peer has no such service; check that both run the same version")]
+    NoService,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Lost {
+    #[error("timed out")]
+    Deadline,
+    #[error("connection lost")]
+    Disconnected,
+}
+
+/// The status of a reply, with its code on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplyStatus {
+    Done = 0,
+    Failed = 1,
+    Busy = 2,
+    NoService = 3,
+    Closing = 4,
+    TooLarge = 5,
+}
+
+impl ReplyStatus {
+    pub(crate) fn of(code: u8) -> Option<Self> {
+        [Self::Done, Self::Failed, Self::Busy, Self::NoService, Self::Closing, Self::TooLarge]
+            .into_iter()
+            .find(|outcome| *outcome as u8 == code)
+    }
+
+    pub(crate) fn into_result(self, payload: Bytes) -> Result<Bytes, CallError> {
+        Err(CallError::NotDone(match self {
+            Self::Done => return Ok(payload),
+            Self::Failed => {
+                let text = String::from_utf8_lossy(&payload).into_owned();
+                return Err(CallError::Failed(ServiceError(text)));
+            }
+            Self::Busy => NotDone::Busy,
+            Self::NoService => NotDone::NoService,
+            Self::Closing => NotDone::Closing,
+            Self::TooLarge => NotDone::TooLarge,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_round_trip() {
+        for kind in CallKind::ALL {
+            assert_eq!(CallKind::of(kind as u8), Some(kind));
+            assert_eq!(CallKind::ALL[kind.index()], kind);
+        }
+        assert_eq!((CallKind::of(0), CallKind::of(9)), (None, None));
+        for code in 0..6 {
+            assert_eq!(ReplyStatus::of(code).map(|outcome| outcome as u8), Some(code));
+        }
+        assert_eq!(ReplyStatus::of(6), None);
+    }
+
+    #[test]
+    fn only_unprocessed_calls_are_repeatable() {
+        let repeatable =
+            |outcome: ReplyStatus| outcome.into_result(Bytes::new()).map_err(|error| error.is_repeatable());
+        assert_eq!(repeatable(ReplyStatus::Done), Ok(Bytes::new()));
+        assert_eq!(repeatable(ReplyStatus::Failed), Err(false));
+        for outcome in [ReplyStatus::Busy, ReplyStatus::NoService, ReplyStatus::Closing, ReplyStatus::TooLarge] {
+            assert_eq!(repeatable(outcome), Err(true));
+        }
+        assert!(!CallError::Unknown(Lost::Disconnected).is_repeatable());
+    }
+}

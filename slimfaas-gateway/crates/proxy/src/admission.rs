@@ -1,0 +1,120 @@
+//! Limits client connections, and concurrent requests on HTTP/2 connections. Each may need a file descriptor for a
+//! function, so all come out of one budget with a fair share per client.
+//!
+//! When the budget is exhausted, connections are accepted in a small reserve, which serves health probes only. So
+//! probes always succeed, and other clients get a 503 instead of a reset.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_runtime::clock::{self, Tick};
+use tokio::task::AbortHandle;
+
+use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
+use crate::pace::Pace;
+
+/// Connections beyond the budget. A new one evicts the oldest, so this many may arrive between a probe's connection and
+/// its request.
+const RESERVE: u64 = 64;
+
+/// The budget of one connection or request, released when dropped.
+pub(crate) type Admitted = Grant<(), BudgetHolder>;
+
+#[derive(Clone)]
+pub struct Admission {
+    open: Arc<Budget<(), BudgetHolder>>,
+    reserve: Arc<Budget<(), BudgetHolder>>,
+}
+
+impl Admission {
+    /// `connections` limits connections, plus requests beyond the first on each.
+    pub fn new(connections: u64) -> Self {
+        Self { open: Budget::new(connections), reserve: Budget::new(RESERVE) }
+    }
+
+    pub fn state(&self) -> BudgetState {
+        self.open.state()
+    }
+
+    pub fn reserve_state(&self) -> BudgetState {
+        self.reserve.state()
+    }
+
+    /// Admits an accepted connection, into the reserve if the budget is exhausted.
+    pub(crate) fn connection(&self, client: IpAddr, pace: &Arc<Pace>) -> Result<Admitted, Exhausted> {
+        let holder = |kind| Arc::new(BudgetHolder { kind, task: Mutex::new(HolderTask::Starting) });
+        self.open.take(client, (), 1, holder(HolderKind::Connection(Arc::clone(pace)))).or_else(|_exhausted| {
+            let accepted = Tick::of(clock::now());
+            self.reserve.take(client, (), 1, holder(HolderKind::Reserve(accepted)))
+        })
+    }
+
+    /// Admits a further concurrent request on a connection.
+    pub(crate) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
+        let holder = BudgetHolder { kind: HolderKind::Request, task: Mutex::new(HolderTask::Running(task)) };
+        self.open.take(client, (), 1, Arc::new(holder))
+    }
+}
+
+/// A connection or request that holds budget. Revoking it aborts its task, which closes the connection or resets the
+/// stream.
+pub struct BudgetHolder {
+    kind: HolderKind,
+    task: Mutex<HolderTask>,
+}
+
+enum HolderKind {
+    Connection(Arc<Pace>),
+    /// A connection beyond the budget, and when it was accepted.
+    Reserve(Tick),
+    Request,
+}
+
+enum HolderTask {
+    Starting,
+    Running(AbortHandle),
+    Revoked,
+}
+
+impl BudgetHolder {
+    /// Sets the task that serves it; an upgraded connection gets a new one.
+    pub(crate) fn served_by(&self, task: AbortHandle) {
+        let mut current = self.task.lock();
+        match *current {
+            // Another core revoked it before the task started.
+            HolderTask::Revoked => task.abort(),
+            HolderTask::Starting | HolderTask::Running(_) => *current = HolderTask::Running(task),
+        }
+    }
+
+    /// Only health probes are served.
+    pub(crate) fn is_reserve(&self) -> bool {
+        matches!(self.kind, HolderKind::Reserve(_))
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        matches!(*self.task.lock(), HolderTask::Revoked)
+    }
+}
+
+impl Holding for BudgetHolder {
+    fn priority(&self, amount: u64) -> Priority {
+        // Older is greater.
+        let unused = |since: Tick| Priority::Unused(u64::MAX - since.0);
+        match &self.kind {
+            // Its requests hold budget of their own, and are revoked before it.
+            HolderKind::Connection(pace) if pace.is_shared() => Priority::InUse(0),
+            HolderKind::Connection(pace) => pace.unused_since().map_or(Priority::InUse(amount), unused),
+            HolderKind::Reserve(since) => unused(*since),
+            HolderKind::Request => Priority::InUse(amount),
+        }
+    }
+
+    fn revoke(&self) {
+        if let HolderTask::Running(task) = std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked) {
+            task.abort();
+        }
+    }
+}

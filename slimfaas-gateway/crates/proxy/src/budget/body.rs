@@ -1,0 +1,208 @@
+//! Memory for request bodies that are buffered before they are forwarded or stored.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::time::Duration;
+
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_runtime::clock::{self, Tick};
+
+use super::{Budget, Exhausted, Grant, Holding, Priority, Revocation};
+
+/// Accounted before anything arrives: about the memory of an unfinished request without its body.
+const FIRST_BYTES: u64 = 16 << 10;
+
+/// A body that receives less than this within [`STALLED_AFTER`] is stalled: 8 KiB per second.
+const PROGRESS_BYTES: u64 = 16 << 10;
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// How long a request waits for memory. Longer than [`STALLED_AFTER`], so that bodies that stall when the wait starts
+/// are revoked for it.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a body is for; accounted separately within a client.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Purpose {
+    Call(FunctionId),
+    Event(Arc<str>),
+    Job(FunctionId),
+}
+
+pub type BodyBudget = Budget<Purpose, Arrival>;
+pub type BodyGrant = Grant<Purpose, Arrival>;
+
+/// The memory of all buffered bodies.
+pub struct BodyMemory(Arc<BodyBudget>);
+
+impl BodyMemory {
+    pub fn new(limit: u64) -> Self {
+        Self(Budget::new(limit))
+    }
+
+    /// A buffer for a body that has not started to arrive.
+    pub async fn buffer(&self, client: IpAddr, purpose: Purpose) -> Result<Buffer, Exhausted> {
+        let grant =
+            self.0.take_within(client, purpose, FIRST_BYTES, Arc::new(Arrival::begin()), MEMORY_TIMEOUT).await?;
+        Ok(Buffer(grant))
+    }
+
+    pub fn limit(&self) -> u64 {
+        self.0.limit()
+    }
+
+    pub fn state(&self) -> BudgetState {
+        self.0.state()
+    }
+}
+
+/// The grant of one body.
+pub struct Buffer(BodyGrant);
+
+impl Buffer {
+    /// Grows to at least `bytes`, by doubling like the memory itself.
+    pub async fn reserve(&mut self, bytes: u64) -> Result<(), Exhausted> {
+        let held = self.0.amount();
+        if bytes <= held {
+            return Ok(());
+        }
+        self.0.grow_within(bytes.max(held * 2) - held, MEMORY_TIMEOUT).await
+    }
+
+    /// A grant of another budget for the same body. Revoking one revokes both.
+    pub fn share_of(&self, other: &Arc<BodyBudget>, amount: u64) -> Result<BodyGrant, Exhausted> {
+        other.take(self.0.client(), self.0.function().clone(), amount, Arc::clone(self.arrival()))
+    }
+
+    pub fn arrival(&self) -> &Arc<Arrival> {
+        self.0.holding()
+    }
+}
+
+/// The progress of a body. Stalled bodies are revoked first.
+#[derive(Debug)]
+pub struct Arrival {
+    bytes: AtomicU64,
+    /// When it last received [`PROGRESS_BYTES`].
+    progressed: AtomicU64,
+    phase: AtomicU8,
+    revocation: Revocation,
+}
+
+const ARRIVING: u8 = 0;
+const KEPT: u8 = 1;
+const HANDED_ON: u8 = 2;
+
+/// The body's grant was revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the memory of the body was revoked for other clients")]
+pub struct Revoked;
+
+impl Arrival {
+    pub fn begin() -> Self {
+        Self {
+            bytes: AtomicU64::new(0),
+            progressed: AtomicU64::new(Tick::of(clock::now()).0),
+            phase: AtomicU8::new(ARRIVING),
+            revocation: Revocation::default(),
+        }
+    }
+
+    pub fn received(&self, bytes: usize) {
+        let before = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if before / PROGRESS_BYTES != (before + bytes as u64) / PROGRESS_BYTES {
+            self.progressed.store(Tick::of(clock::now()).0, Ordering::Relaxed);
+        }
+    }
+
+    /// The body is complete and stays in memory.
+    pub fn keep(&self) {
+        self.phase.store(KEPT, Ordering::Relaxed);
+    }
+
+    /// The body is complete and is being stored, which cannot be aborted.
+    pub fn hand_on(&self) {
+        self.phase.store(HANDED_ON, Ordering::Relaxed);
+    }
+
+    /// Runs `work` and drops it if the grant is revoked.
+    pub async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
+        tokio::select! {
+            biased; // finished work counts
+            done = work => Ok(done),
+            () = self.revocation.revoked() => Err(Revoked),
+        }
+    }
+}
+
+impl Holding for Arrival {
+    fn priority(&self, amount: u64) -> Priority {
+        match self.phase.load(Ordering::Relaxed) {
+            ARRIVING => {
+                let waited = Tick(self.progressed.load(Ordering::Relaxed)).until(Tick::of(clock::now()));
+                if waited < STALLED_AFTER {
+                    return Priority::InUse(amount);
+                }
+                Priority::Unused(u64::try_from(waited.as_millis()).unwrap_or(u64::MAX))
+            }
+            KEPT => Priority::InUse(amount),
+            _handed_on => Priority::Pinned,
+        }
+    }
+
+    fn revoke(&self) {
+        self.revocation.revoke();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    fn call() -> Purpose {
+        Purpose::Call(FunctionId::new("default", "f"))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn revokes_a_stalled_body_for_the_same_client_and_function() {
+        let memory = BodyMemory::new(FIRST_BYTES);
+        let stalled = memory.buffer(CLIENT, call()).await.unwrap();
+        let began = clock::now();
+        assert!(memory.buffer(CLIENT, call()).await.is_ok());
+        assert_eq!(began.elapsed(), STALLED_AFTER);
+        assert_eq!(stalled.arrival().unless_revoked(std::future::pending::<()>()).await, Err(Revoked));
+        assert_eq!(memory.state().revoked, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keeps_a_body_that_makes_progress() {
+        let arrival = Arrival::begin();
+        for _ in 0..4 {
+            tokio::time::sleep(STALLED_AFTER / 2).await;
+            arrival.received(usize::try_from(PROGRESS_BYTES).unwrap());
+            assert_eq!(arrival.priority(7), Priority::InUse(7));
+        }
+        tokio::time::sleep(STALLED_AFTER).await;
+        arrival.received(300);
+        assert_eq!(arrival.priority(7), Priority::Unused(2000));
+        arrival.keep();
+        assert_eq!(arrival.priority(7), Priority::InUse(7));
+        arrival.hand_on();
+        assert_eq!(arrival.priority(7), Priority::Pinned);
+    }
+
+    #[tokio::test]
+    async fn a_buffer_accounts_for_what_has_arrived() {
+        let memory = BodyMemory::new(10 * FIRST_BYTES);
+        let mut buffer = memory.buffer(CLIENT, call()).await.unwrap();
+        for (bytes, used) in [(1, 1), (FIRST_BYTES, 1), (FIRST_BYTES + 1, 2), (5 * FIRST_BYTES, 5)] {
+            buffer.reserve(bytes).await.unwrap();
+            assert_eq!(memory.state().used, used * FIRST_BYTES, "{bytes}");
+        }
+    }
+}

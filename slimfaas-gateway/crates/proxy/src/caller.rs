@@ -1,0 +1,288 @@
+//! Identifies the caller by its connection: once, and only if a decision depends on it.
+
+use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::{HeaderMap, HeaderName, HeaderValue, request};
+use slimfaas_ebpf::contract::{CallerReply, Verdict};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::network::IpNetwork;
+use slimfaas_runtime::clock::Tick;
+use slimfaas_runtime::drain;
+use slimfaas_runtime::net::TcpStream;
+use slimfaas_runtime::net::socket_options::kernel_caller;
+use slimfaas_table::activity::Live;
+use slimfaas_table::edges::CallCounts;
+use slimfaas_table::view::Function;
+use slimfaas_telemetry::traffic::IdentitySource;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+
+use crate::Core;
+use crate::admission::Admitted;
+use crate::dashboard::is_from_dashboard;
+use crate::pace::Pace;
+use crate::rejection::Rejection;
+use crate::router::{OwnRoute, Route};
+use crate::streams::{Stream, Streams};
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// An accepted connection and what is known of its client. Lives as long as the connection, also after an upgrade.
+pub(crate) struct Connection {
+    pub(crate) core: Rc<Core>,
+    pub(crate) peer: SocketAddr,
+    local: SocketAddr,
+    /// The peer's address, for `X-Forwarded-For`.
+    peer_header: HeaderValue,
+    /// The kernel's answer when the connection was accepted. The identity is fixed; its permissions are looked up per
+    /// request.
+    kernel: Option<CallerReply>,
+    /// Identified by address, if the kernel has no answer.
+    by_address: OnceCell<Caller>,
+    /// Where its last request was counted.
+    counted: RefCell<Option<Counted>>,
+    pub(crate) pace: Arc<Pace>,
+    /// Delays the end of the process while the connection is in use.
+    pub(crate) drain: drain::Watch,
+    /// Held by HTTP/2 connections with wide windows, and until the protocol is known.
+    wide_windows: Cell<Option<OwnedSemaphorePermit>>,
+    pub(crate) admitted: Admitted,
+    /// HTTP/2 requests.
+    pub(crate) streams: Streams,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        core: &Rc<Core>,
+        stream: &TcpStream,
+        peer: SocketAddr,
+        local: SocketAddr,
+        drain: drain::Watch,
+        pace: Arc<Pace>,
+        admitted: Admitted,
+    ) -> Self {
+        // A dual-stack listener reports IPv4 peers as `::ffff:a.b.c.d`.
+        let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        let peer = plain(peer);
+        let peer_header = HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
+        Self {
+            core: Rc::clone(core),
+            peer,
+            local: plain(local),
+            peer_header,
+            kernel: ask_kernel(core, stream),
+            by_address: OnceCell::new(),
+            counted: RefCell::default(),
+            pace,
+            drain,
+            wide_windows: Cell::new(Arc::clone(&core.gateway.h2_windows).try_acquire_owned().ok()),
+            admitted,
+            streams: Streams::default(),
+        }
+    }
+
+    /// Whether it was accepted on the dashboard's port.
+    pub(crate) fn is_dashboard(&self) -> bool {
+        self.core.gateway.dashboard.port == Some(self.local.port())
+    }
+
+    /// Whether its requests may be served by `direct`.
+    pub(crate) fn may_be_direct(&self) -> bool {
+        let gateway = &self.core.gateway;
+        gateway.direct_calls
+            && !gateway.pages.checks_all()
+            && !self.is_dashboard()
+            && !self.admitted.holding().is_reserve()
+    }
+
+    /// Called before the first request.
+    pub(crate) fn has_wide_windows(&self) -> bool {
+        let permit = self.wide_windows.take();
+        let is_wide = permit.is_some();
+        self.wide_windows.set(permit);
+        is_wide
+    }
+
+    /// Called for HTTP/1.1, which has no windows.
+    pub(crate) fn release_windows(&self) {
+        drop(self.wide_windows.take());
+    }
+
+    /// Rejects requests over the limit, except health probes.
+    pub(crate) fn admit<'r>(&self, route: Route<'r>, stream: Option<&Stream>) -> Result<Route<'r>, Rejection> {
+        if matches!(route, Route::Own(OwnRoute::Health | OwnRoute::Ready)) {
+            return Ok(route);
+        }
+        if self.admitted.holding().is_reserve() {
+            return Err(Rejection::TooManyConnections);
+        }
+        if let Some(stream) = stream.filter(|_| self.pace.is_shared())
+            && let Some(task) = stream.task()
+        {
+            let admitted = self.core.gateway.admission.request(self.peer.ip(), task);
+            stream.hold(admitted.map_err(|_exhausted| Rejection::TooManyConnections)?);
+        }
+        Ok(route)
+    }
+
+    /// Whether the connection closes after the current response. HTTP/2 clients get a GOAWAY frame instead, which loses
+    /// no request.
+    pub(crate) fn is_last(&self) -> bool {
+        self.core.gateway.leaving.load(Ordering::Relaxed) || self.admitted.holding().is_reserve()
+    }
+
+    pub(crate) fn peer_header(&self) -> &HeaderValue {
+        &self.peer_header
+    }
+
+    /// The client that the request's resources are accounted to: the peer, or the last address in a trusted proxy's
+    /// `X-Forwarded-For`. It gives no permissions.
+    pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
+        let last = || headers.get_all(&FORWARDED_FOR).iter().next_back()?.to_str().ok();
+        self.client_behind(last)
+    }
+
+    /// The same; `forwarded` is the value of the last `X-Forwarded-For`.
+    pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
+        forwarded_client(self.peer.ip(), forwarded, &self.core.gateway.trusted_proxies)
+    }
+
+    /// Identifies the sender of the request. Without the kernel's answer the first call may take milliseconds; the
+    /// result is cached.
+    pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
+        if is_from_dashboard(head) {
+            return Caller::Gateway;
+        }
+        match self.workload().await {
+            Caller::Outside => Caller::Outside,
+            _ if self.core.gateway.pages.is_foreign(head) => Caller::Page,
+            proven => proven,
+        }
+    }
+
+    /// The workload at the other end of the connection, if it is known without waiting. Who wrote the request is another
+    /// question if that is a browser.
+    pub(crate) fn workload_now(&self) -> Option<Caller> {
+        let kernel = self.kernel_workload();
+        let proof = if kernel.is_some() { IdentitySource::Kernel } else { IdentitySource::Address };
+        let caller = kernel.or_else(|| self.known_caller())?;
+        self.core.gateway.stats.proven(proof);
+        Some(caller)
+    }
+
+    async fn workload(&self) -> Caller {
+        let gateway = &self.core.gateway;
+        if let Some(caller) = self.kernel_workload() {
+            gateway.stats.proven(IdentitySource::Kernel);
+            return caller;
+        }
+        gateway.stats.proven(IdentitySource::Address);
+        // Anew for each request: a pod can be known later than its first call, and its address can go to another one.
+        if let Some(caller) = gateway.callers.identify_now(self.peer) {
+            return caller;
+        }
+        self.by_address.get_or_init(|| gateway.callers.identify(self.peer, self.local)).await.clone()
+    }
+
+    /// The caller as the kernel has identified it.
+    fn kernel_workload(&self) -> Option<Caller> {
+        let (reply, identities) = (self.kernel.as_ref()?, self.core.gateway.identities.as_ref()?);
+        Some(match Verdict::from_u32(reply.verdict) {
+            // The tag is authentic. Permissions follow from the gateway's current view, not from the agent's at connect time.
+            Some(Verdict::Known | Verdict::Foreign) => identities.caller(reply.identity.0),
+            Some(Verdict::Untagged | Verdict::Forged) | None => Caller::Outside,
+        })
+    }
+
+    /// The caller, if it is known without waiting.
+    pub(crate) fn known_caller(&self) -> Option<Caller> {
+        let known = self.kernel_workload().or_else(|| self.core.gateway.callers.identify_now(self.peer));
+        known.or_else(|| self.by_address.get().cloned())
+    }
+
+    /// Counts a request of this connection among those of its caller, who is looked up once and never waited for.
+    pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
+        let mut counted = self.counted.borrow_mut();
+        if let Some(Counted { live, by }) = &*counted
+            && Arc::ptr_eq(live, &function.live)
+        {
+            return by.as_deref().unwrap_or(&live.callers.outside).count(status, at);
+        }
+        let by = match self.known_caller() {
+            Some(Caller::Pod { workload: caller, .. } | Caller::Job { job: caller }) => {
+                Some(function.live.callers.workload(&caller, at))
+            }
+            Some(Caller::Outside | Caller::Page | Caller::Gateway) | None => None,
+        };
+        let Counted { live, by } = counted.insert(Counted { live: Arc::clone(&function.live), by });
+        by.as_deref().unwrap_or(&live.callers.outside).count(status, at);
+    }
+}
+
+/// The function that a connection called last, and the counts of its caller; `None`: it is outside.
+struct Counted {
+    live: Arc<Live>,
+    by: Option<Arc<CallCounts>>,
+}
+
+fn forwarded_client<'a>(peer: IpAddr, forwarded: impl FnOnce() -> Option<&'a str>, trusted: &[IpNetwork]) -> IpAddr {
+    if !trusted.iter().any(|proxy| proxy.contains(peer)) {
+        return peer;
+    }
+    let last = forwarded().and_then(|value| value.rsplit(',').next()).map(str::trim);
+    // Some proxies append the port.
+    let address =
+        last.and_then(|text| text.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip())));
+    address.unwrap_or(peer)
+}
+
+/// One system call per connection, if identities are configured.
+fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
+    core.gateway.identities.as_ref()?;
+    match kernel_caller(stream) {
+        Ok(Some(reply)) => {
+            core.gateway.stats.record_verdict(Verdict::from_u32(reply.verdict));
+            Some(reply)
+        }
+        Ok(None) => {
+            core.gateway.stats.untold();
+            None
+        }
+        Err(error) => {
+            // The connection is gone, or the kernel is out of memory: the caller counts as unknown.
+            tracing::debug!(%error, "failed to get the caller from the kernel");
+            Some(CallerReply::default())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(peer: &str, forwarded: Option<&str>, expected: &str) {
+        let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"].map(|text| text.parse().unwrap()).into();
+        let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted);
+        assert_eq!(client, expected.parse::<IpAddr>().unwrap(), "{peer} {forwarded:?}");
+    }
+
+    #[test]
+    fn trusts_forwarded_for_from_listed_proxies() {
+        check("10.0.0.1", Some("192.0.2.7"), "192.0.2.7");
+        check("10.1.2.3", Some("203.0.113.1, 192.0.2.7"), "192.0.2.7");
+        check("10.1.2.3", Some("192.0.2.7:4711"), "192.0.2.7");
+        check("10.0.0.1", Some("2001:db8::1"), "2001:db8::1");
+        check("10.0.0.1", Some("[2001:db8::1]:80"), "2001:db8::1");
+    }
+
+    #[test]
+    fn ignores_forwarded_for_from_others_or_without_an_address() {
+        check("10.0.0.2", Some("192.0.2.7"), "10.0.0.2");
+        check("10.0.0.1", None, "10.0.0.1");
+        check("10.0.0.1", Some("192.0.2.7, unknown"), "10.0.0.1");
+    }
+}

@@ -1,0 +1,51 @@
+//! Publishes a CloudEvent to a gateway, for `slimfaas publish`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Uri, header};
+use http_body_util::Full;
+use slimfaas_model::percent;
+use slimfaas_runtime::net::client::{self, ClientError, GatewayResponse};
+
+/// An event with its attributes.
+#[derive(Clone, Debug)]
+pub struct CloudEvent {
+    /// `type`, `source`, `id` and others, without the prefix `ce-`.
+    pub attributes: Vec<(String, String)>,
+    pub content_type: Option<String>,
+    pub data: Bytes,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PublishError {
+    #[error("{0:?} is not a valid attribute: names have lower-case letters and digits only")]
+    Attribute(String),
+    #[error("{0:?} is not a valid content type")]
+    ContentType(String),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+/// Publishes to `/events` of `gateway`, and waits for the reports of all deliveries.
+pub async fn publish(gateway: &Uri, event: CloudEvent, timeout: Duration) -> Result<GatewayResponse, PublishError> {
+    let (address, authority) = client::target(gateway)?;
+    let mut request = Request::new(Full::new(event.data));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static("/events");
+    let headers = request.headers_mut();
+    headers.insert(header::HOST, authority);
+    headers.insert(super::prefer::PREFER, HeaderValue::from_static("return=representation"));
+    headers.insert("ce-specversion", HeaderValue::from_static("1.0"));
+    if let Some(content_type) = event.content_type {
+        let value = HeaderValue::try_from(&content_type).ok().ok_or(PublishError::ContentType(content_type))?;
+        headers.insert(header::CONTENT_TYPE, value);
+    }
+    for (name, value) in event.attributes {
+        let refused = || PublishError::Attribute(name.clone());
+        let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+        let header = http::HeaderName::try_from(format!("ce-{name}")).ok().filter(|_| is_name).ok_or_else(refused)?;
+        headers.insert(header, HeaderValue::try_from(percent::encode(value.as_bytes())).ok().ok_or_else(refused)?);
+    }
+    Ok(client::send(&address, request, timeout).await?)
+}

@@ -1,0 +1,319 @@
+//! Files for event bodies that are too large for memory. They are deleted after the last delivery.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use rustix::fs::FlockOperation;
+use slimfaas_model::stats::BudgetState;
+use tokio::io::AsyncWriteExt as _;
+
+use crate::budget::Budget;
+use crate::budget::body::{BodyBudget, BodyGrant, Buffer};
+
+/// The disk's free space is checked after this many bytes.
+const ROOM_CHECK_BYTES: u64 = 4 << 20;
+
+/// The default limit of all files.
+const FILE_BYTES_MAX: u64 = 2 << 30;
+
+const WRITE_BYTES: usize = 64 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpoolLimits {
+    /// All files together; `None`: half of the disk, and at most 2 GiB.
+    pub file_bytes: Option<u64>,
+    /// Bytes of the disk that must stay free.
+    pub disk_reserve: u64,
+}
+
+/// The files and their directory, which is emptied at start.
+pub struct Spool {
+    dir: PathBuf,
+    /// Shows other processes that the directory is in use.
+    _lock: Option<File>,
+    disk_reserve: u64,
+    /// Includes unfinished files.
+    budget: Arc<BodyBudget>,
+    next: AtomicU64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SpoolError {
+    #[error("event bodies already use {0} bytes")]
+    Full(u64),
+    #[error("the disk is nearly full")]
+    DiskFull,
+    #[error("failed to write the body")]
+    Disk(#[source] io::Error),
+}
+
+impl Spool {
+    /// Creates an empty directory with mode 0700. If that fails, the spool rejects all bodies.
+    pub fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
+        let (lock, made) = match prepare(&dir) {
+            Ok(lock) => (Some(lock), Ok(())),
+            Err(error) => (None, Err(error)),
+        };
+        let file_bytes = limits.file_bytes.or_else(|| {
+            let disk = rustix::fs::statvfs(&dir).ok()?;
+            Some((disk.f_blocks.saturating_mul(disk.f_frsize) / 2).min(FILE_BYTES_MAX))
+        });
+        let budget = Budget::new(file_bytes.unwrap_or(0));
+        (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0) }, made)
+    }
+
+    pub fn state(&self) -> BudgetState {
+        self.budget.state()
+    }
+
+    /// Creates a file for the body with this buffer.
+    pub async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
+        self.check_room()?;
+        let grant = buffer.share_of(&self.budget, 0).map_err(|full| SpoolError::Full(full.limit))?;
+        let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
+        let path = self.dir.join(name);
+        let mut file = tokio::fs::File::create_new(&path).await.map_err(SpoolError::Disk)?;
+        file.set_max_buf_size(WRITE_BYTES);
+        Ok(SpoolWriter { spool: self, file, stored: SpoolFile { path, grant: Some(grant), bytes: 0 } })
+    }
+
+    fn check_room(&self) -> Result<(), SpoolError> {
+        let disk = rustix::fs::statvfs(&self.dir).map_err(|error| SpoolError::Disk(error.into()))?;
+        let room = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if room > self.disk_reserve { Ok(()) } else { Err(SpoolError::DiskFull) }
+    }
+}
+
+fn prepare(dir: &Path) -> io::Result<File> {
+    let mut tries = 0..3;
+    loop {
+        match std::fs::remove_dir_all(dir) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _removed_or_absent => {}
+        }
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        match lock(dir) {
+            Ok(lock) if dir.try_exists()? => return Ok(lock),
+            Err(error) if tries.next().is_none() => return Err(error),
+            // Before it is locked, another process that starts may delete it as abandoned.
+            _taken => {}
+        }
+    }
+}
+
+fn lock(dir: &Path) -> io::Result<File> {
+    let opened = File::open(dir)?;
+    rustix::fs::flock(&opened, FlockOperation::NonBlockingLockExclusive)?;
+    Ok(opened)
+}
+
+/// Removes directories next to `own` that start with `prefix` and whose process has ended.
+pub fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
+    let Some(parent) = own.parent() else { return Ok(()) };
+    for entry in std::fs::read_dir(parent)? {
+        let entry = entry?;
+        let is_ours = entry.file_name().to_str().is_some_and(|name| name.starts_with(prefix));
+        // Other users may create links in a temporary directory.
+        if !is_ours || !entry.file_type()?.is_dir() || entry.path() == own {
+            continue;
+        }
+        let is_own_user = entry.metadata()?.uid() == rustix::process::geteuid().as_raw();
+        if is_own_user && let Ok(_lock) = lock(&entry.path()) {
+            std::fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        // Fails if it is not empty; the next start removes it then.
+        let _removed = std::fs::remove_dir(&self.dir).is_ok();
+    }
+}
+
+/// An unfinished file, deleted when dropped.
+pub struct SpoolWriter<'a> {
+    spool: &'a Spool,
+    file: tokio::fs::File,
+    stored: SpoolFile,
+}
+
+impl SpoolWriter<'_> {
+    pub async fn write(&mut self, data: Bytes) -> Result<(), SpoolError> {
+        let (before, length) = (self.stored.bytes, data.len() as u64);
+        self.stored.grow(length, &self.spool.budget)?;
+        if before / ROOM_CHECK_BYTES != self.stored.bytes / ROOM_CHECK_BYTES {
+            self.spool.check_room()?;
+        }
+        self.file.write_all(&data).await.map_err(SpoolError::Disk)
+    }
+
+    /// Completes the file.
+    pub async fn finish(mut self) -> Result<SpoolFile, SpoolError> {
+        self.file.flush().await.map_err(SpoolError::Disk)?;
+        if let Some(grant) = &self.stored.grant {
+            grant.holding().hand_on();
+        }
+        Ok(self.stored)
+    }
+}
+
+/// A complete body, for any number of deliveries.
+pub enum Payload {
+    Memory(Bytes),
+    File(SpoolFile),
+}
+
+impl Payload {
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Memory(bytes) => bytes.len() as u64,
+            Self::File(file) => file.bytes,
+        }
+    }
+}
+
+/// Deleted when dropped.
+pub struct SpoolFile {
+    path: PathBuf,
+    bytes: u64,
+    /// Released after the file is deleted.
+    grant: Option<BodyGrant>,
+}
+
+impl SpoolFile {
+    pub fn open(&self) -> io::Result<File> {
+        File::open(&self.path)
+    }
+
+    fn grow(&mut self, by: u64, budget: &BodyBudget) -> Result<(), SpoolError> {
+        let Some(grant) = &mut self.grant else { return Ok(()) };
+        grant.grow(by).map_err(|full| SpoolError::Full(full.limit))?;
+        self.bytes += by;
+        // Files cannot be revoked during deliveries, so a client may not use more than it leaves free.
+        let free = budget.limit().saturating_sub(budget.used());
+        if budget.held_by(grant.client()) > free { Err(SpoolError::Full(budget.limit())) } else { Ok(()) }
+    }
+}
+
+impl Drop for SpoolFile {
+    fn drop(&mut self) {
+        let (path, grant) = (std::mem::take(&mut self.path), self.grant.take());
+        let remove = move || {
+            if let Err(error) = std::fs::remove_file(&path) {
+                tracing::warn!(%error, path = %path.display(), "failed to delete an event body");
+            }
+            drop(grant);
+        };
+        // Deleting a large file takes milliseconds, which would block the core.
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
+            Err(_no_runtime) => remove(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::budget::body::{BodyMemory, Purpose};
+
+    const LIMITS: SpoolLimits = SpoolLimits { file_bytes: Some(200), disk_reserve: 0 };
+
+    fn spool(dir: &tempfile::TempDir, limits: SpoolLimits) -> Spool {
+        let (spool, made) = Spool::open(dir.path().join("events"), limits);
+        made.expect("a directory");
+        spool
+    }
+
+    async fn written(spool: &Spool, client: u8, pieces: &[usize]) -> Result<SpoolFile, SpoolError> {
+        let client = Ipv4Addr::new(10, 0, 0, client).into();
+        let buffer = BodyMemory::new(1 << 20).buffer(client, Purpose::Event("e".into())).await.expect("room");
+        let mut writer = spool.write(&buffer).await?;
+        for (number, length) in pieces.iter().enumerate() {
+            let piece = vec![u8::try_from(number).expect("few pieces"); *length];
+            writer.write(piece.into()).await?;
+        }
+        writer.finish().await
+    }
+
+    fn files(spool: &Spool) -> usize {
+        std::fs::read_dir(&spool.dir).expect("a directory").count()
+    }
+
+    async fn settled(spool: &Spool, used: u64) {
+        for _ in 0..1000 {
+            if spool.state().used == used {
+                return;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        panic!("{} bytes are used instead of {used}", spool.state().used);
+    }
+
+    #[tokio::test]
+    async fn deletes_the_file_with_the_event() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let spool = spool(&dir, LIMITS);
+        let file = written(&spool, 1, &[4, 6, 1]).await.expect("fits");
+        for _reader in 0..2 {
+            let mut content = Vec::new();
+            file.open().expect("is there").read_to_end(&mut content).expect("is readable");
+            assert_eq!(content, [vec![0; 4], vec![1; 6], vec![2]].concat());
+        }
+        assert_eq!((files(&spool), file.bytes, spool.state().used), (1, 11, 11));
+        drop(file);
+        settled(&spool, 0).await;
+        assert_eq!(files(&spool), 0);
+    }
+
+    #[tokio::test]
+    async fn a_client_may_not_use_more_than_it_leaves_free() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let spool = spool(&dir, LIMITS);
+        let half = written(&spool, 1, &[50, 50]).await.expect("half of it");
+        assert!(matches!(written(&spool, 1, &[1]).await, Err(SpoolError::Full(200))));
+        settled(&spool, 100).await;
+        let other = written(&spool, 2, &[50]).await.expect("half of the rest");
+        assert!(matches!(written(&spool, 2, &[1]).await, Err(SpoolError::Full(200))));
+        drop((half, other));
+        settled(&spool, 0).await;
+        assert!(written(&spool, 2, &[100]).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn keeps_the_disk_reserve_and_deletes_old_files() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let limits = SpoolLimits { disk_reserve: u64::MAX, ..LIMITS };
+        let full = spool(&dir, limits);
+        assert!(matches!(written(&full, 1, &[1]).await, Err(SpoolError::DiskFull)));
+        std::fs::write(full.dir.join("7"), "left").expect("writable");
+        assert_eq!(files(&spool(&dir, LIMITS)), 0);
+    }
+
+    #[test]
+    fn removes_directories_of_ended_processes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| dir.path().join(name);
+        let (_alive, made) = Spool::open(at("events-1"), LIMITS);
+        made.expect("a directory");
+        for name in ["events-2", "events-3", "other"] {
+            std::fs::create_dir(at(name)).expect("a directory");
+            std::fs::write(at(name).join("0"), "left").expect("writable");
+        }
+        std::os::unix::fs::symlink(at("other"), at("events-4")).expect("a link");
+        remove_abandoned(&at("events-3"), "events-").expect("readable");
+        let left = ["events-1", "events-2", "events-3", "events-4", "other"]
+            .map(|name| at(name).try_exists().expect("readable"));
+        assert_eq!(left, [true, false, true, true, true]);
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads and writes of streams, with memory that the connections of a core share: a connection has some only while it
+//! holds data that was not passed on.
+
+use std::cell::RefCell;
+use std::io;
+use std::mem::take;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use slimfaas_runtime::net::TcpStream;
+use tokio::io::AsyncWrite;
+use tokio_util::io::{poll_read_buf, poll_write_buf};
+
+/// Read at once: a body of 64 KiB with its head.
+const READ_BYTES: usize = 72 * 1024;
+/// Below this, the rest of a buffer is not worth a system call.
+const READ_BYTES_MIN: usize = 4 * 1024;
+/// Unused buffers of a core.
+const KEPT_MAX: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct ReadBuffers(RefCell<Vec<BytesMut>>);
+
+impl ReadBuffers {
+    fn take(&self) -> BytesMut {
+        let mut buffer = self.0.borrow_mut().pop().unwrap_or_default();
+        // Does nothing, unless parts of it are still in use.
+        buffer.reserve(READ_BYTES);
+        buffer
+    }
+
+    /// Other references to parts of the buffer stay valid.
+    pub(crate) fn put(&self, mut buffer: BytesMut) {
+        let mut kept = self.0.borrow_mut();
+        if kept.len() < KEPT_MAX {
+            buffer.clear();
+            kept.push(buffer);
+        }
+    }
+
+    /// Appends up to `limit` bytes of what has arrived to `input`. Zero: the other side sends no more.
+    pub(crate) fn poll_read(
+        &self,
+        stream: &mut TcpStream,
+        input: &mut BytesMut,
+        limit: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        ready!(stream.poll_read_ready(cx))?;
+        if input.is_empty() {
+            self.release(input);
+            *input = self.take();
+        } else if input.capacity() - input.len() < READ_BYTES_MIN {
+            input.reserve(READ_BYTES);
+        }
+        let read = poll_read_buf(Pin::new(stream), cx, &mut input.limit(limit));
+        self.release(input);
+        read
+    }
+
+    /// Removes the first bytes of a buffer. Few are copied: a part would keep the whole buffer in use.
+    pub(crate) fn detach(input: &mut BytesMut, length: usize) -> Bytes {
+        if length >= READ_BYTES / 2 {
+            return input.split_to(length).freeze();
+        }
+        let bytes = Bytes::copy_from_slice(&input[..length]);
+        input.advance(length);
+        bytes
+    }
+
+    /// Takes the buffer back if it is empty.
+    pub(crate) fn release(&self, input: &mut BytesMut) {
+        if input.is_empty() && input.capacity() > 0 {
+            self.put(take(input));
+        }
+    }
+}
+
+/// Writes all of `pieces`, together as far as possible.
+pub(crate) fn poll_write_all(
+    mut stream: impl AsyncWrite + Unpin,
+    pieces: &mut impl Buf,
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<()>> {
+    while pieces.has_remaining() {
+        let mut stream = Pin::new(&mut stream);
+        let written = if pieces.chunk().len() == pieces.remaining() {
+            let written = ready!(stream.as_mut().poll_write(cx, pieces.chunk()))?;
+            pieces.advance(written);
+            written
+        } else {
+            ready!(poll_write_buf(stream, cx, pieces))?
+        };
+        if written == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+    }
+    Poll::Ready(Ok(()))
+}

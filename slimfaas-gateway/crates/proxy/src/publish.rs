@@ -1,0 +1,370 @@
+//! Events: `/publish-event/{event}/…` and `/events`. A request is sent to every ready replica of every subscriber.
+//!
+//! The body is buffered first. Each delivery is a task of its own, so that a slow replica does not delay others.
+
+mod delivery;
+mod report;
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::{HeaderMap, Response, header, request};
+use hyper::body::Body as _;
+use slimfaas_config::{Config, EventLimits, EventTarget};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
+use slimfaas_model::stats::BudgetState;
+use slimfaas_model::visibility::Visibility;
+use slimfaas_runtime::clock;
+use slimfaas_table::view::{Endpoint, Function, View};
+use slimfaas_telemetry::events::EventStats;
+use slimfaas_telemetry::tracer::TRACEPARENT;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use self::delivery::{DeliveryTarget, PublishedEvent};
+use self::report::DeliveryReport;
+use super::body_limits;
+use crate::body::{Body, BodyLimits, ClientBody, RequestBody};
+use crate::budget::body::{Buffer, Purpose};
+use crate::caller::Connection;
+use crate::events::cloud_event::{self, EventTypes, Mode, NotAnEvent};
+use crate::events::name;
+use crate::events::prefer::Preferences;
+use crate::events::spool::{self, Payload, Spool, SpoolError, SpoolLimits};
+use crate::outcome::RequestOutcome;
+use crate::rejection::Rejection;
+use crate::router::EventCall;
+use crate::trace::{self, Trace};
+use crate::upstream::{self, ForwardFailure};
+use crate::visibility;
+
+/// In the store's directory.
+const DIR: &str = "events";
+
+/// Without a store: in the system's temporary directory, followed by the process id.
+const TEMPORARY_DIR: &str = "slimfaas-events-";
+
+/// Structured bodies in files that are parsed at once: each takes memory for its attributes.
+const CHECKS_AT_ONCE: usize = 4;
+
+/// State shared by all cores.
+pub struct Events {
+    stats: Arc<EventStats>,
+    spool: Spool,
+    external: Vec<ExternalTarget>,
+    own_namespace: Arc<str>,
+    at_once: Arc<Semaphore>,
+    sending: Semaphore,
+    checking: Semaphore,
+    limits: EventLimits,
+}
+
+/// An address outside the cluster that gets one event.
+struct ExternalTarget {
+    event: String,
+    visibility: Visibility,
+    endpoint: Arc<Endpoint>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)")]
+pub struct EventsError {
+    dir: std::path::PathBuf,
+    source: io::Error,
+}
+
+impl Events {
+    pub fn open(config: &Config) -> Result<Self, EventsError> {
+        let dir = match &config.store_directory {
+            Some(store) => store.join(DIR),
+            None => {
+                let dir = std::env::temp_dir().join(format!("{TEMPORARY_DIR}{}", std::process::id()));
+                if let Err(error) = spool::remove_abandoned(&dir, TEMPORARY_DIR) {
+                    tracing::warn!(%error, "failed to remove event bodies of earlier processes");
+                }
+                dir
+            }
+        };
+        let limits = SpoolLimits { file_bytes: config.events.file_bytes, disk_reserve: config.queue.disk_reserve };
+        let (spool, made) = Spool::open(dir.clone(), limits);
+        match (made, &config.store_directory) {
+            (Ok(()), _) => {}
+            (Err(source), Some(_store)) => return Err(EventsError { dir, source }),
+            (Err(error), None) => {
+                // Small events need no file.
+                let dir = dir.display();
+                tracing::warn!(%error, %dir, "no directory for large events, rejecting them: set SlimFaas__Store__Directory");
+            }
+        }
+        Ok(Self {
+            stats: Arc::default(),
+            spool,
+            external: config.event_targets.iter().map(ExternalTarget::new).collect(),
+            own_namespace: config.namespace.as_str().into(),
+            at_once: Arc::new(Semaphore::new(config.events.at_once.min(Semaphore::MAX_PERMITS))),
+            sending: Semaphore::new(config.events.deliveries.min(Semaphore::MAX_PERMITS)),
+            checking: Semaphore::new(CHECKS_AT_ONCE),
+            limits: EventLimits { body_bytes: config.events.body_bytes.min(config.limits.body_bytes), ..config.events },
+        })
+    }
+
+    pub fn stats(&self) -> Arc<EventStats> {
+        Arc::clone(&self.stats)
+    }
+
+    /// The budget for bodies in files.
+    pub fn files(&self) -> BudgetState {
+        self.spool.state()
+    }
+
+    /// Counts an event against the limit until the guard is dropped.
+    fn begin(&self) -> Result<Publishing, Rejection> {
+        let permit = Arc::clone(&self.at_once).try_acquire_owned();
+        let Ok(permit) = permit else { return Err(Rejection::EventsFull { limit: "events at once" }) };
+        let stats = Arc::clone(&self.stats);
+        stats.publishing.fetch_add(1, Ordering::Relaxed);
+        Ok(Publishing { stats, _permit: permit })
+    }
+
+    /// The subscribers that this caller may publish the event to.
+    fn subscribers(&self, view: &View, caller: &Caller, event: &str, path: &RequestPath<'_>) -> Subscribers {
+        let subscribes = |function: &&Arc<Function>| {
+            let mut matching = function.spec.subscribe_events.iter().filter(|subscription| subscription.event == event);
+            matching.any(|subscription| {
+                let visibility = visibility::of_event(&function.spec, subscription.visibility, path);
+                visibility::decide(visibility, caller, &function.id, &function.spec).is_ok()
+            })
+        };
+        let reaches = |external: &&ExternalTarget| {
+            external.event == event && (external.visibility == Visibility::Public || self.is_of_own_namespace(caller))
+        };
+        let mut functions: Vec<_> = view.iter().filter(subscribes).cloned().collect();
+        functions.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+        Subscribers {
+            functions,
+            external: self.external.iter().filter(reaches).map(|external| Arc::clone(&external.endpoint)).collect(),
+        }
+    }
+
+    /// Private external targets accept the callers of a function in the gateway's own namespace without exclusions.
+    fn is_of_own_namespace(&self, caller: &Caller) -> bool {
+        let id = FunctionId { namespace: Arc::clone(&self.own_namespace), name: Arc::from("") };
+        visibility::is_internal(caller, &id, &FunctionSpec::default())
+    }
+}
+
+impl ExternalTarget {
+    fn new(target: &EventTarget) -> Self {
+        let EventTarget { event, visibility, address, base_path } = target;
+        // For reports and logs, without the path, which may be a secret.
+        let shown = Arc::from(format!("http://{address}"));
+        let endpoint = Endpoint::new(&shown, address.clone(), base_path.clone(), UpstreamProtocol::Http1);
+        Self { event: event.clone(), visibility: *visibility, endpoint: Arc::new(endpoint) }
+    }
+}
+
+/// An event between the end of its body and the end of its last delivery.
+struct Publishing {
+    stats: Arc<EventStats>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Publishing {
+    fn drop(&mut self) {
+        self.stats.publishing.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+struct Subscribers {
+    functions: Vec<Arc<Function>>,
+    external: Vec<Arc<Endpoint>>,
+}
+
+impl Subscribers {
+    fn or_not_found(self) -> Result<Self, Rejection> {
+        if self.functions.is_empty() && self.external.is_empty() { Err(Rejection::NotFound) } else { Ok(self) }
+    }
+}
+
+pub(crate) async fn serve(
+    connection: &Rc<Connection>,
+    call: EventCall<'_>,
+    head: request::Parts,
+    body: ClientBody,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
+    match publish(connection, call, head, body, &mut outcome.trace).await {
+        Ok(response) => outcome.answer(response),
+        Err(failure) => outcome.fail(failure),
+    }
+}
+
+async fn publish(
+    connection: &Rc<Connection>,
+    call: EventCall<'_>,
+    mut head: request::Parts,
+    body: ClientBody,
+    trace: &mut Trace,
+) -> Result<Response<Body>, ForwardFailure> {
+    let gateway = &connection.core.gateway;
+    let events = &gateway.events;
+    let mode = cloud_event::mode(&head.headers)?;
+    let named = name_in_head(call.event, mode, &head.headers)?;
+    // Also for unknown events, so that response times do not distinguish them from private ones.
+    let (caller, path) = (connection.caller(&head).await, call.path);
+    if let Some(name) = &named {
+        let _some = events.subscribers(&gateway.table.view(), &caller, name, &path).or_not_found()?;
+    }
+    let is_structured = matches!(mode, Mode::Structured | Mode::Batch);
+    let EventLimits { body_bytes, structured_bytes, .. } = events.limits;
+    let limit = if is_structured { body_bytes.min(structured_bytes) } else { body_bytes };
+    if body.size_hint().exact().is_some_and(|length| length > limit) {
+        return Err(Rejection::BodyTooLarge { limit }.into());
+    }
+    let limits = BodyLimits { bytes: limit, ..body_limits(&gateway.limits) };
+    let purpose = Purpose::Event(named.as_deref().unwrap_or_default().into());
+    let buffer = gateway.body_memory.buffer(connection.client(&head.headers), purpose).await?;
+    let arrival = Arc::clone(buffer.arrival());
+    let payload = arrival.unless_revoked(buffer_body(events, RequestBody::new(body, limits), buffer)).await??;
+    // After the body is complete, so that slow publishers do not use up the limit.
+    let publishing = events.begin()?;
+    let found = if is_structured { check_structured(events, mode, &payload).await? } else { EventTypes::default() };
+    let name = match named {
+        Some(name) => name,
+        None => only_type(found)?,
+    };
+    // Looked up again, since the body may have taken long.
+    let subscribers = events.subscribers(&gateway.table.view(), &caller, &name, &path).or_not_found()?;
+
+    let preferences = Preferences::of(&head.headers);
+    upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
+    head.extensions.clear();
+    let counts = events.stats.published(&name);
+    let (shown, began) = (Arc::from(&*name), clock::now());
+    let (sender, traceparent) = trace::begin_send(trace, &shown);
+    if let Some(value) = traceparent {
+        head.headers.insert(TRACEPARENT, value);
+    }
+    let event = PublishedEvent { name: shown, sender, head, payload, began, counts, _publishing: publishing };
+    let event = Rc::new(event);
+    let mut reports = fan_out(connection, &event, subscribers);
+    trace::end_send(trace, None);
+    drop(event);
+    Ok(report::answer(&name, &caller, preferences, &mut reports).await)
+}
+
+/// Starts all deliveries. The channel closes after the last one.
+fn fan_out(
+    connection: &Rc<Connection>,
+    event: &Rc<PublishedEvent>,
+    subscribers: Subscribers,
+) -> mpsc::UnboundedReceiver<DeliveryReport> {
+    let (sender, reports) = mpsc::unbounded_channel();
+    let launch = |target| {
+        delivery::start(&connection.core, Rc::clone(event), target, sender.clone(), connection.drain.clone());
+    };
+    for function in subscribers.functions {
+        delivery::targets(function).into_iter().for_each(&launch);
+    }
+    subscribers.external.into_iter().map(DeliveryTarget::External).for_each(&launch);
+    reports
+}
+
+/// The event's name, if the head has it. Validates binary CloudEvents in any case.
+fn name_in_head(segment: Option<&str>, mode: Mode, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
+    let event_type = match mode {
+        Mode::Binary => Some(cloud_event::read_binary(headers)?),
+        Mode::Plain | Mode::Structured | Mode::Batch => None,
+    };
+    match (segment, event_type) {
+        (Some(segment), _) => name::from_segment(segment).map(Some).map_err(|error| invalid(&error)),
+        (None, Some(event_type)) => {
+            name::check(&event_type).map(|()| Some(event_type)).map_err(|error| invalid(&error))
+        }
+        (None, None) if mode == Mode::Plain => {
+            let content_type = headers.get(header::CONTENT_TYPE).map_or("none", |value| value.to_str().unwrap_or("?"));
+            Err(Rejection::InvalidEvent(
+                format!(
+                    "this route takes CloudEvents: with ce-… headers, or as application/cloudevents+json or \
+                     application/cloudevents-batch+json; the content type is {content_type}"
+                )
+                .into(),
+            ))
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+/// A batch is only routed by type if all its events have the same one.
+fn only_type(found: EventTypes) -> Result<String, Rejection> {
+    match found {
+        EventTypes { event_type: Some(one), other_type: Some(other) } => {
+            let reason = format!("the batch has events of the types {one:?} and {other:?}: send a batch for each type");
+            Err(Rejection::InvalidEvent(reason.into()))
+        }
+        EventTypes { event_type: Some(event_type), .. } => {
+            name::check(&event_type).map(|()| event_type).map_err(|error| invalid(&error))
+        }
+        EventTypes { event_type: None, .. } => Err(Rejection::InvalidEvent("the batch is empty".into())),
+    }
+}
+
+fn invalid(error: &dyn std::error::Error) -> Rejection {
+    Rejection::InvalidEvent(error.to_string().into())
+}
+
+async fn buffer_body(events: &Events, body: RequestBody, mut buffer: Buffer) -> Result<Payload, ForwardFailure> {
+    let mut body = match body.whole_within(events.limits.memory_bytes, &mut buffer).await? {
+        Ok(whole) => return Ok(Payload::Memory(whole)),
+        Err(larger) => larger,
+    };
+    let mut writer = events.spool.write(&buffer).await.map_err(Rejection::from)?;
+    while let Some(data) = body.next_data().await? {
+        buffer.arrival().received(data.len());
+        writer.write(data).await.map_err(Rejection::from)?;
+    }
+    Ok(Payload::File(writer.finish().await.map_err(Rejection::from)?))
+}
+
+/// Parses a structured body; a file on a blocking thread.
+async fn check_structured(events: &Events, mode: Mode, payload: &Payload) -> Result<EventTypes, Rejection> {
+    let file = match payload {
+        Payload::Memory(bytes) => return Ok(cloud_event::read_structured(mode, &**bytes)?),
+        Payload::File(file) => file.open().map_err(SpoolError::Disk)?,
+    };
+    let _permit = events.checking.acquire().await;
+    let check = tokio::task::spawn_blocking(move || cloud_event::read_structured(mode, io::BufReader::new(file)));
+    Ok(check.await.expect("parsing an event does not panic")?)
+}
+
+impl From<NotAnEvent> for Rejection {
+    fn from(error: NotAnEvent) -> Self {
+        match error {
+            NotAnEvent::Format(reason) => Self::UnsupportedEventFormat(reason.into()),
+            NotAnEvent::Invalid(reason) => Self::InvalidEvent(reason.into()),
+        }
+    }
+}
+
+impl From<NotAnEvent> for ForwardFailure {
+    fn from(error: NotAnEvent) -> Self {
+        Self::Final(error.into())
+    }
+}
+
+impl From<SpoolError> for Rejection {
+    fn from(error: SpoolError) -> Self {
+        match error {
+            SpoolError::Full(_) => Self::EventsFull { limit: "bytes of bodies in files" },
+            SpoolError::DiskFull => Self::StorageFull,
+            SpoolError::Disk(error) => {
+                tracing::error!(%error, "failed to write an event body: check the disk");
+                Self::StorageFull
+            }
+        }
+    }
+}

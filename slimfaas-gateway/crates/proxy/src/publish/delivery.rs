@@ -1,0 +1,289 @@
+//! Delivers an event to one replica or external address, with retries.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::request;
+use slimfaas_model::spec::CallPolicy;
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_runtime::drain;
+use slimfaas_table::turns;
+use slimfaas_table::view::{Endpoint, Function};
+use slimfaas_telemetry::events::{DeliveryOutcome, EventCounts, EventStats};
+use slimfaas_telemetry::trace::TraceContext;
+use slimfaas_telemetry::tracer::{AttemptResult, Message};
+use tokio::sync::mpsc;
+
+use super::Publishing;
+use super::report::DeliveryReport;
+use crate::body::RequestBody;
+use crate::events::spool::Payload;
+use crate::rejection::Rejection;
+use crate::slot::{self, Slot};
+use crate::trace;
+use crate::upstream::{self, ForwardFailure, Outbound};
+use crate::{Core, wake};
+
+/// Shared by all deliveries of an event.
+pub(super) struct PublishedEvent {
+    pub(super) name: Arc<str>,
+    /// The publisher's trace.
+    pub(super) sender: Option<TraceContext>,
+    pub(super) head: request::Parts,
+    pub(super) payload: Payload,
+    /// When its body was complete.
+    pub(super) began: Instant,
+    pub(super) counts: Arc<EventCounts>,
+    pub(super) _publishing: Publishing,
+}
+
+impl PublishedEvent {
+    /// A copy to send. Fails if the body's file cannot be opened.
+    fn outbound(&self) -> std::io::Result<Box<Outbound>> {
+        let body = match &self.payload {
+            Payload::Memory(bytes) => RequestBody::of(bytes.clone()),
+            Payload::File(file) => RequestBody::stored(file.open()?, self.payload.bytes()),
+        };
+        Ok(Outbound::new(self.head.clone(), body))
+    }
+}
+
+/// Where an event goes.
+pub(super) enum DeliveryTarget {
+    Replica(Arc<Function>, Arc<Endpoint>),
+    External(Arc<Endpoint>),
+    /// The function has no replica.
+    Asleep(Arc<Function>),
+}
+
+/// All ready replicas, each address once: a URL template may have one address for all of them.
+pub(super) fn targets(function: Arc<Function>) -> Vec<DeliveryTarget> {
+    if function.endpoints.is_empty() {
+        return vec![DeliveryTarget::Asleep(function)];
+    }
+    let mut endpoints: Vec<&Arc<Endpoint>> = Vec::with_capacity(function.endpoints.len());
+    let mut seen = std::collections::HashSet::with_capacity(function.endpoints.len());
+    endpoints.extend(function.endpoints.iter().filter(|e| seen.insert((&e.address, &e.base_path))));
+    endpoints.into_iter().map(|endpoint| DeliveryTarget::Replica(Arc::clone(&function), Arc::clone(endpoint))).collect()
+}
+
+/// Starts a task that delivers the event, even if the publisher disconnects, until the drain's deadline.
+#[expect(clippy::disallowed_methods, reason = "a delivery's task is held by its drain watch")]
+pub(super) fn start(
+    core: &Rc<Core>,
+    event: Rc<PublishedEvent>,
+    target: DeliveryTarget,
+    reports: mpsc::UnboundedSender<DeliveryReport>,
+    mut drain: drain::Watch,
+) {
+    let core = Rc::clone(core);
+    tokio::task::spawn_local(async move {
+        let stats = core.gateway.events.stats();
+        let delivering = Delivering::begin(&stats);
+        let mut report = DeliveryReport::begin(&target);
+        let further = drain.clone();
+        let delivery = deliver(&core, &event, target, &mut report, &reports, &further);
+        let outcome = tokio::select! {
+            biased; // a finished delivery counts
+            outcome = delivery => outcome,
+            () = drain.forced() => Some(DeliveryOutcome::Cut),
+        };
+        drop(delivering);
+        // `None`: tasks for the new replicas deliver it.
+        let Some(outcome) = outcome else { return };
+        let took = event.began.elapsed();
+        stats.deliveries.record(took);
+        event.counts.count(outcome);
+        report.end(outcome, took);
+        if outcome != DeliveryOutcome::Delivered {
+            tracing::debug!(?report, "failed to deliver an event");
+        }
+        let _received = reports.send(report).is_ok();
+    });
+}
+
+/// Counts a running delivery until dropped.
+struct Delivering<'a>(&'a EventStats);
+
+impl<'a> Delivering<'a> {
+    fn begin(stats: &'a EventStats) -> Self {
+        stats.delivering.fetch_add(1, Ordering::Relaxed);
+        Self(stats)
+    }
+}
+
+impl Drop for Delivering<'_> {
+    fn drop(&mut self) {
+        self.0.delivering.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+async fn deliver(
+    core: &Rc<Core>,
+    event: &Rc<PublishedEvent>,
+    target: DeliveryTarget,
+    report: &mut DeliveryReport,
+    reports: &mpsc::UnboundedSender<DeliveryReport>,
+    drain: &drain::Watch,
+) -> Option<DeliveryOutcome> {
+    match target {
+        DeliveryTarget::Replica(function, endpoint) => {
+            Some(attempts(core, event, Some(&function), &endpoint, report).await)
+        }
+        DeliveryTarget::External(endpoint) => Some(attempts(core, event, None, &endpoint, report).await),
+        DeliveryTarget::Asleep(function) if !function.spec.wake_on_event => Some(DeliveryOutcome::Asleep),
+        DeliveryTarget::Asleep(function) => match awake(core, function).await {
+            Ok(function) => {
+                for target in targets(function) {
+                    start(core, Rc::clone(event), target, reports.clone(), drain.clone());
+                }
+                None
+            }
+            Err(outcome) => Some(outcome),
+        },
+    }
+}
+
+/// Waits until the function has a replica.
+async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, DeliveryOutcome> {
+    let gateway = &core.gateway;
+    // Fewer than concurrent events, so that a function that does not start cannot use up their limit.
+    let waiting_max = gateway.limits.waiting_per_function.min(turns::WAITING_MAX);
+    let timeout = function.spec.publish_calls.http_timeout;
+    let ready = wake::ready(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await;
+    let ready = ready.map_err(|rejection| match rejection {
+        Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
+        Rejection::FunctionRemoved => DeliveryOutcome::Gone,
+        _ => DeliveryOutcome::Overloaded,
+    })?;
+    if let Some(started) = ready.cold_start {
+        gateway.stats.started_cold(&started);
+    }
+    Ok(ready.function)
+}
+
+/// The result of one attempt.
+enum EventAttempt {
+    Status(u16),
+    /// Retried if the policy has another attempt.
+    Failed(DeliveryOutcome),
+    /// Not retried; nothing was sent.
+    Final(DeliveryOutcome),
+}
+
+async fn attempts(
+    core: &Core,
+    event: &PublishedEvent,
+    function: Option<&Arc<Function>>,
+    endpoint: &Arc<Endpoint>,
+    report: &mut DeliveryReport,
+) -> DeliveryOutcome {
+    let external = CallPolicy::queued_default();
+    let policy = function.map_or(&external, |function| &function.spec.publish_calls);
+    let mut delays = policy.retry_delays.iter();
+    loop {
+        report.attempts += 1;
+        let outcome = match attempt(core, event, function, endpoint, policy, report.attempts).await {
+            EventAttempt::Final(outcome) => {
+                report.attempts -= 1;
+                return outcome;
+            }
+            EventAttempt::Status(status) => {
+                report.status = Some(status);
+                let is_delivered = status < 400 && !policy.retry_statuses.contains(&status);
+                let outcome = if is_delivered { DeliveryOutcome::Delivered } else { DeliveryOutcome::Refused };
+                if !policy.retry_statuses.contains(&status) {
+                    return outcome;
+                }
+                outcome
+            }
+            EventAttempt::Failed(outcome) => {
+                report.status = None;
+                outcome
+            }
+        };
+        let Some(delay) = delays.next() else { return outcome };
+        core.gateway.events.stats().retries.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(*delay).await;
+    }
+}
+
+/// One attempt: waits for a turn at the target, for the limit of concurrent deliveries, and for a slot.
+async fn attempt(
+    core: &Core,
+    event: &PublishedEvent,
+    function: Option<&Arc<Function>>,
+    endpoint: &Arc<Endpoint>,
+    policy: &CallPolicy,
+    number: u32,
+) -> EventAttempt {
+    let gateway = &core.gateway;
+    let turns = async { (endpoint.turns.take().await, gateway.events.sending.acquire().await) };
+    let Ok((Ok(_turn), _sending)) = tokio::time::timeout(gateway.limits.slot_timeout, turns).await else {
+        return EventAttempt::Final(DeliveryOutcome::Overloaded);
+    };
+    let _slot = match function {
+        None => None,
+        Some(function) => match slot(core, function, endpoint).await {
+            Ok(slot) => Some(slot),
+            Err(outcome) => return EventAttempt::Final(outcome),
+        },
+    };
+    let mut outbound = match event.outbound() {
+        Ok(outbound) => outbound,
+        Err(error) => {
+            tracing::error!(%error, "failed to read an event body: check the disk");
+            return EventAttempt::Final(DeliveryOutcome::Failed);
+        }
+    };
+    let message = || Message {
+        destination: Arc::clone(&event.name),
+        id: None,
+        attempt: number,
+        function: function.map(|function| function.id.clone()),
+    };
+    let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
+    let deadline = clock::now() + policy.http_timeout;
+    let sent = upstream::send(&core.pool, endpoint, outbound, policy.http_timeout).await;
+    let ended = match sent {
+        Ok(response) => {
+            let status = response.status().as_u16();
+            // The status counts, even if the rest of the response does not arrive in time.
+            let _in_time = tokio::time::timeout_at(deadline, response.discard_body()).await.is_ok();
+            EventAttempt::Status(status)
+        }
+        Err(ForwardFailure::Unsent(_)) => EventAttempt::Failed(DeliveryOutcome::Unreachable),
+        Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
+            EventAttempt::Failed(DeliveryOutcome::TimedOut)
+        }
+        Err(ForwardFailure::Final(Rejection::TargetTooLong)) => EventAttempt::Final(DeliveryOutcome::Failed),
+        Err(ForwardFailure::Final(_)) => EventAttempt::Failed(DeliveryOutcome::Failed),
+        Err(ForwardFailure::ClientGone) => EventAttempt::Final(DeliveryOutcome::Failed),
+    };
+    let result = match &ended {
+        EventAttempt::Status(status) => AttemptResult::Status(*status),
+        EventAttempt::Failed(outcome) | EventAttempt::Final(outcome) => AttemptResult::Failed(outcome.as_str()),
+    };
+    trace::end_delivery(gateway, trace, Some(result));
+    if let Some(function) = function {
+        function.live.note_call(Tick::of(clock::now()));
+    }
+    ended
+}
+
+/// Takes a slot at this endpoint. It counts as a call, which keeps the function awake.
+async fn slot(core: &Core, function: &Function, endpoint: &Arc<Endpoint>) -> Result<Slot, DeliveryOutcome> {
+    let gateway = &core.gateway;
+    let slot = slot::acquire_at(&gateway.table, &function.id, endpoint, gateway.limits.slot_timeout).await;
+    match slot {
+        Ok(Some(slot)) => {
+            let now = Tick::of(clock::now());
+            function.live.note_call(now);
+            gateway.wake.called(function, now);
+            Ok(slot)
+        }
+        Ok(None) | Err(Rejection::FunctionRemoved) => Err(DeliveryOutcome::Gone),
+        Err(_no_slot_in_time) => Err(DeliveryOutcome::Overloaded),
+    }
+}

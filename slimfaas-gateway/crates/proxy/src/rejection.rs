@@ -1,0 +1,242 @@
+//! Every rejection that a client can get, and its response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
+
+use crate::body::Body;
+use crate::budget::Exhausted;
+use crate::budget::body::Revoked;
+use crate::pages::Untrusted;
+
+/// Why the gateway did not serve a request. Responses of functions are never one of these.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The function or route does not exist, or is hidden from this caller. Both responses are the same.
+    NotFound,
+    /// The route only supports the methods in `allow`.
+    MethodNotAllowed {
+        allow: &'static str,
+    },
+    /// The request is not valid HTTP, or not one that this gateway forwards.
+    BadRequest(&'static str),
+    Untrusted(Untrusted),
+    /// The dashboard's port needs a token. `exists`: the operator has set one.
+    TokenRequired {
+        exists: bool,
+    },
+    /// A viewer's token is not enough.
+    AdministratorRequired,
+    /// The body or the path has an invalid value.
+    Invalid(String),
+    /// With the function's base path the target is too long.
+    TargetTooLong,
+    BodyTooLarge {
+        limit: u64,
+    },
+    BodyTooSlow,
+    /// The limit of connections and requests is reached, and no other client holds more.
+    TooManyConnections,
+    TooManyWaiting {
+        limit: u32,
+    },
+    /// The function did not become ready in time.
+    WakeTimeout {
+        after: Duration,
+    },
+    /// No slot of the function became free in time.
+    SlotTimeout {
+        after: Duration,
+    },
+    /// A limit of queued requests is reached.
+    QueueFull {
+        limit: &'static str,
+    },
+    InvalidEvent(Box<str>),
+    UnsupportedEventFormat(Box<str>),
+    /// The memory for request bodies is in use, and no other client holds more.
+    BuffersFull,
+    /// A limit of running event deliveries is reached.
+    EventsFull {
+        limit: &'static str,
+    },
+    /// The disk for queued requests is nearly full, on this node or on too many others.
+    StorageFull,
+    /// The store has no quorum, or this gateway has no store.
+    QueueUnavailable,
+    /// Another gateway runs and cannot be reached: it may have a store of its own.
+    GatewayUnreached,
+    /// The function was deleted while the request waited.
+    FunctionRemoved,
+    /// No other client has more streams of the status.
+    TooManyViewers {
+        limit: u64,
+    },
+    /// No endpoint accepted a connection.
+    ConnectFailed,
+    ResponseTimeout {
+        after: Duration,
+    },
+    /// The function closed the connection or sent invalid HTTP instead of a response.
+    ResponseFailed,
+}
+
+impl From<Untrusted> for Rejection {
+    fn from(untrusted: Untrusted) -> Self {
+        Self::Untrusted(untrusted)
+    }
+}
+
+/// Where the cause is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Client,
+    Gateway,
+    Function,
+}
+
+impl Rejection {
+    /// The stable name (the problem's type and the metric's label), the status, the side, and the seconds after which a
+    /// retry can help.
+    fn properties(&self) -> (&'static str, StatusCode, Side, Option<u64>) {
+        use Side::{Client, Function, Gateway};
+        // The original answers 503 to everything that keeps a request from its function, and clients rely on it.
+        const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+        match self {
+            Self::NotFound => ("not-found", StatusCode::NOT_FOUND, Client, None),
+            Self::MethodNotAllowed { .. } => ("method-not-allowed", StatusCode::METHOD_NOT_ALLOWED, Client, None),
+            Self::BadRequest(_) => ("bad-request", StatusCode::BAD_REQUEST, Client, None),
+            Self::Untrusted(Untrusted::Origin) => ("untrusted-origin", StatusCode::FORBIDDEN, Client, None),
+            Self::Untrusted(Untrusted::Host) => ("unknown-host", StatusCode::FORBIDDEN, Client, None),
+            Self::Untrusted(Untrusted::NotDashboard) => ("not-the-dashboard", StatusCode::FORBIDDEN, Client, None),
+            Self::TokenRequired { exists: true } => ("token-required", StatusCode::UNAUTHORIZED, Client, None),
+            Self::TokenRequired { exists: false } => ("no-token-exists", StatusCode::UNAUTHORIZED, Client, None),
+            Self::AdministratorRequired => ("administrator-required", StatusCode::FORBIDDEN, Client, None),
+            Self::Invalid(_) => ("invalid-request", StatusCode::BAD_REQUEST, Client, None),
+            Self::TargetTooLong => ("target-too-long", StatusCode::URI_TOO_LONG, Client, None),
+            Self::BodyTooLarge { .. } => ("body-too-large", StatusCode::PAYLOAD_TOO_LARGE, Client, None),
+            Self::BodyTooSlow => ("body-too-slow", StatusCode::REQUEST_TIMEOUT, Client, None),
+            // On the client's side, so that it is not logged as a warning: attackers could fill the log.
+            Self::TooManyConnections => ("too-many-connections", UNAVAILABLE, Client, Some(1)),
+            Self::TooManyWaiting { .. } => ("too-many-waiting", UNAVAILABLE, Gateway, Some(5)),
+            Self::WakeTimeout { .. } => ("wake-timeout", UNAVAILABLE, Gateway, Some(5)),
+            Self::SlotTimeout { .. } => ("slot-timeout", UNAVAILABLE, Gateway, Some(5)),
+            Self::QueueFull { .. } => ("queue-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(5)),
+            Self::InvalidEvent(_) => ("invalid-event", StatusCode::BAD_REQUEST, Client, None),
+            Self::UnsupportedEventFormat(_) => {
+                ("unsupported-event-format", StatusCode::UNSUPPORTED_MEDIA_TYPE, Client, None)
+            }
+            Self::BuffersFull => ("buffers-full", UNAVAILABLE, Gateway, Some(1)),
+            Self::EventsFull { .. } => ("events-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(1)),
+            Self::StorageFull => ("storage-full", StatusCode::INSUFFICIENT_STORAGE, Gateway, Some(30)),
+            Self::QueueUnavailable => ("queue-unavailable", UNAVAILABLE, Gateway, Some(1)),
+            Self::GatewayUnreached => ("gateway-unreached", UNAVAILABLE, Gateway, Some(1)),
+            Self::FunctionRemoved => ("function-removed", UNAVAILABLE, Gateway, Some(1)),
+            Self::TooManyViewers { .. } => ("too-many-viewers", StatusCode::TOO_MANY_REQUESTS, Client, Some(5)),
+            Self::ConnectFailed => ("connect-failed", UNAVAILABLE, Function, Some(1)),
+            Self::ResponseTimeout { .. } => ("response-timeout", UNAVAILABLE, Function, Some(1)),
+            Self::ResponseFailed => ("response-failed", UNAVAILABLE, Function, Some(1)),
+        }
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.properties().0
+    }
+
+    pub fn status(&self) -> StatusCode {
+        self.properties().1
+    }
+
+    pub fn side(&self) -> Side {
+        self.properties().2
+    }
+
+    fn detail(&self) -> String {
+        match self {
+            Self::NotFound => String::new(),
+            Self::MethodNotAllowed { allow } => format!("this route takes {allow}"),
+            Self::BadRequest(reason) => (*reason).to_owned(),
+            Self::Untrusted(reason) => reason.to_string(),
+            Self::TokenRequired { exists: true } => "this needs a valid token, as Authorization: Bearer …".to_owned(),
+            Self::TokenRequired { exists: false } => {
+                "there is no valid token yet: put one of at least 32 characters into the file that SlimFaas__AdminTokenFile \
+                 names; on Kubernetes, that is the entry token of the Secret slimfaas-admin"
+                    .to_owned()
+            }
+            Self::AdministratorRequired => "this needs the administrator's token".to_owned(),
+            Self::Invalid(reason) => reason.clone(),
+            Self::TargetTooLong => "the path and query are too long for this function".to_owned(),
+            Self::BodyTooLarge { limit } => format!("the request's body is larger than {limit} bytes"),
+            Self::BodyTooSlow => "the request's body arrives too slowly".to_owned(),
+            Self::TooManyConnections => "the gateway has no room for further connections and requests".to_owned(),
+            Self::TooManyWaiting { limit } => format!("{limit} requests wait for this function already"),
+            Self::WakeTimeout { after } => format!("the function did not become ready within {after:?}"),
+            Self::SlotTimeout { after } => {
+                format!("the function's limit on parallel requests was reached for {after:?}")
+            }
+            Self::QueueFull { limit } => format!("too many requests are stored already: the limit is {limit}"),
+            Self::InvalidEvent(reason) | Self::UnsupportedEventFormat(reason) => reason.to_string(),
+            Self::EventsFull { limit } => format!("too many events are being delivered already: the limit is {limit}"),
+            Self::BuffersFull => "the memory for request bodies is in use, and this client holds most of it".to_owned(),
+            Self::StorageFull => "the disk for queued requests is nearly full".to_owned(),
+            Self::QueueUnavailable => "requests cannot be stored: no majority of the gateways is up, or this one has no store".to_owned(),
+            Self::GatewayUnreached => {
+                "requests cannot be stored: another gateway runs, and this one cannot reach it".to_owned()
+            }
+            Self::FunctionRemoved => "the function was removed while the request waited".to_owned(),
+            Self::TooManyViewers { limit } => format!("{limit} clients read the status already"),
+            Self::ConnectFailed => "no replica of the function accepts connections".to_owned(),
+            Self::ResponseTimeout { after } => format!("the function did not answer within {after:?}"),
+            Self::ResponseFailed => "the function closed the connection before its response".to_owned(),
+        }
+    }
+
+    /// Whether the unread rest of the request body makes the connection unusable.
+    fn closes_connection(&self) -> bool {
+        matches!(self, Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull)
+    }
+
+    pub fn into_response(self) -> Response<Body> {
+        let mut response = Response::new(Body::empty());
+        let (name, status, _side, retry_after) = self.properties();
+        *response.status_mut() = status;
+        if self == Self::NotFound {
+            return response;
+        }
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        if let Some(seconds) = retry_after {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        if self.closes_connection() {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Self::MethodNotAllowed { allow } = self {
+            headers.insert(header::ALLOW, HeaderValue::from_static(allow));
+        }
+        let problem = serde_json::json!({
+            "type": format!("urn:slimfaas:problem:{name}"),
+            "title": status.canonical_reason(),
+            "status": status.as_u16(),
+            "detail": self.detail(),
+        });
+        *response.body_mut() = Body::full(Bytes::from(problem.to_string()));
+        response
+    }
+}
+
+impl From<Exhausted> for Rejection {
+    fn from(_error: Exhausted) -> Self {
+        Self::BuffersFull
+    }
+}
+
+impl From<Revoked> for Rejection {
+    fn from(_error: Revoked) -> Self {
+        Self::BuffersFull
+    }
+}

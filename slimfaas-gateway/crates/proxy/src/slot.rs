@@ -1,0 +1,189 @@
+//! Slots: permission to have one request in flight, for a function and for one of its endpoints.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::Tick;
+use slimfaas_table::Table;
+use slimfaas_table::activity::Live;
+use slimfaas_table::places::Permits;
+use slimfaas_table::view::{Endpoint, Function};
+
+use crate::rejection::Rejection;
+use crate::wake::WaitingRequest;
+
+/// Held while a request is in flight.
+pub struct Slot {
+    pub endpoint: Arc<Endpoint>,
+    /// It was not free at once.
+    pub was_queued: bool,
+    live: Arc<Live>,
+    /// The function scales by demand.
+    is_measured: bool,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if self.is_measured {
+            self.live.work.end();
+        }
+        self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
+        self.live.in_flight.fetch_sub(1, Ordering::SeqCst);
+        self.live.slot_queue.notify_head();
+        self.endpoint.turns.slot_freed();
+    }
+}
+
+/// Why no slot is available.
+enum NoSlot {
+    /// All slots of the function are in use.
+    FunctionBusy,
+    /// All slots of the endpoint are in use.
+    EndpointBusy,
+    /// The endpoint has left the view, or there is none.
+    Gone,
+}
+
+/// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests. It leaves the queue
+/// while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
+pub(crate) async fn acquire_at(
+    table: &Table,
+    id: &FunctionId,
+    endpoint: &Arc<Endpoint>,
+    timeout: Duration,
+) -> Result<Option<Slot>, Rejection> {
+    let take_now = || match table.view().function(id) {
+        Some(function) => Ok(take(function, || Some(endpoint))),
+        None => Err(Rejection::FunctionRemoved),
+    };
+    let queued = async {
+        let Some(function) = table.view().function(id).cloned() else { return Err(Rejection::FunctionRemoved) };
+        if function.live.slot_queue.is_empty() {
+            match take_now()? {
+                Ok(slot) => return Ok(Some(slot)),
+                Err(NoSlot::Gone) => return Ok(None),
+                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+            }
+        }
+        loop {
+            let place = function.live.slot_queue.join();
+            let (freed, _awaiting) = endpoint.turns.await_slot();
+            table.note_shortage(&function);
+            tokio::pin!(freed);
+            loop {
+                place.turn().await;
+                freed.as_mut().enable();
+                match take_now()? {
+                    Ok(slot) => return Ok(Some(slot)),
+                    Err(NoSlot::Gone) => return Ok(None),
+                    Err(NoSlot::FunctionBusy) => {}
+                    Err(NoSlot::EndpointBusy) => break,
+                }
+            }
+            drop(place);
+            freed.await;
+        }
+    };
+    tokio::time::timeout(timeout, queued).await.map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+}
+
+/// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`. `Ok(None)`: the function
+/// has no endpoint any more and must be woken again.
+pub async fn acquire(
+    table: &Table,
+    function: &Function,
+    now: Tick,
+    waiting_max: u32,
+    timeout: Duration,
+) -> Result<Option<Slot>, Rejection> {
+    if function.live.slot_queue.is_empty() {
+        match take(function, || least_loaded(function, now)) {
+            Ok(slot) => return Ok(Some(slot)),
+            // The request's view is older than the end of the endpoints.
+            Err(NoSlot::Gone) => return Ok(None),
+            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+        }
+    }
+    let _waiting = WaitingRequest::enter(function, waiting_max)?;
+    let place = function.live.slot_queue.join();
+    table.note_shortage(function);
+    let queued = async {
+        loop {
+            place.turn().await;
+            let view = table.view();
+            let Some(current) = view.function(&function.id) else { return Err(Rejection::FunctionRemoved) };
+            match take(current, || least_loaded(current, now)) {
+                Ok(mut slot) => {
+                    slot.was_queued = true;
+                    return Ok(Some(slot));
+                }
+                Err(NoSlot::Gone) => return Ok(None),
+                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+            }
+        }
+    };
+    tokio::time::timeout(timeout, queued).await.map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+}
+
+/// Takes a slot of the function, and of the endpoint that `choose` returns.
+fn take<'f>(function: &'f Function, choose: impl FnOnce() -> Option<&'f Arc<Endpoint>>) -> Result<Slot, NoSlot> {
+    let (limits, live) = (function.spec.parallel, &function.live);
+    if !raise(&live.in_flight, limits.per_function.map(|_| &live.places), live) {
+        return Err(NoSlot::FunctionBusy);
+    }
+    let endpoint = choose();
+    if let Some(endpoint) = endpoint
+        && raise(&endpoint.in_flight, limits.per_pod.map(|_| &endpoint.places), live)
+    {
+        let is_measured = function.spec.scales_by_demand().is_some();
+        if is_measured {
+            live.work.begin();
+        }
+        let slot = Slot { endpoint: Arc::clone(endpoint), was_queued: false, live: Arc::clone(live), is_measured };
+        // After raising the counter: clusters retire an endpoint first and read its counter then.
+        return if slot.endpoint.is_retired() { Err(NoSlot::Gone) } else { Ok(slot) };
+    }
+    live.in_flight.fetch_sub(1, Ordering::SeqCst);
+    Err(if endpoint.is_some() { NoSlot::EndpointBusy } else { NoSlot::Gone })
+}
+
+/// Adds one unless that exceeds the places of this gateway.
+fn raise(counter: &AtomicU32, places: Option<&Permits>, live: &Live) -> bool {
+    let Some(places) = places else {
+        counter.fetch_add(1, Ordering::SeqCst);
+        return true;
+    };
+    let below = |count| (count < places.usable()).then_some(count + 1);
+    match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
+        Ok(former) if former < places.usable() => true,
+        // The place was lent after it had been read. Others that tried meanwhile saw one request too many.
+        Ok(_) => {
+            counter.fetch_sub(1, Ordering::SeqCst);
+            live.slot_queue.notify_head();
+            false
+        }
+        Err(_) => false,
+    }
+}
+
+/// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently refused a connection
+/// come last.
+fn least_loaded(function: &Function, now: Tick) -> Option<&Arc<Endpoint>> {
+    let endpoints = &function.endpoints;
+    if let [only] = &**endpoints {
+        return Some(only);
+    }
+    let start = function.live.rotation.fetch_add(1, Ordering::Relaxed) as usize;
+    let is_limited = function.spec.parallel.per_pod.is_some();
+    let load = |endpoint: &Endpoint| {
+        let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
+        let is_full = is_limited && in_flight >= endpoint.places.usable();
+        (endpoint.is_retired(), is_full, endpoint.avoided_until() > now, in_flight)
+    };
+    (0..endpoints.len())
+        .map(|i| &endpoints[(start + i) % endpoints.len()])
+        .min_by_key(|endpoint| load(endpoint))
+        .filter(|endpoint| !endpoint.is_retired())
+}

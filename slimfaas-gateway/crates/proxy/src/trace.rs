@@ -1,0 +1,133 @@
+//! Marks of a request's way for its trace (`telemetry::tracer`). Without one, each is a single branch.
+
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderValue};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::Instant;
+use slimfaas_table::start::ColdStart;
+use slimfaas_table::view::Endpoint;
+use slimfaas_telemetry::trace::TraceContext;
+use slimfaas_telemetry::tracer::{
+    AttemptResult, DeliveryTrace, Message, RequestSummary, RequestTrace, TRACEPARENT, sender,
+};
+
+use super::Gateway;
+use super::caller::Connection;
+use super::enqueue::{ELEMENT_ID, TRY_NUMBER};
+use super::rejection::Rejection;
+use super::slot::Slot;
+use super::upstream::{ForwardFailure, Offer};
+
+/// `None`: telemetry is off, or not for this path. Boxed to keep the futures of requests small.
+pub(crate) type Trace = Option<Box<RequestTrace>>;
+
+/// The same for the delivery of a message.
+pub(crate) type DeliveryMarks = Option<Box<DeliveryTrace>>;
+
+/// `parent`: the value of `traceparent`.
+pub(crate) fn begin(connection: &Connection, parent: Option<&HeaderValue>, path: &str, started: Instant) -> Trace {
+    let tracer = connection.core.gateway.tracer.as_ref()?;
+    let is_inside = || !matches!(connection.known_caller(), Some(Caller::Outside | Caller::Page) | None);
+    tracer.begin(parent, path, started, is_inside)
+}
+
+/// A replica is ready; `cold_start`: the request has waited for it.
+pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
+    let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else { return };
+    if let Some(receipt) = cold_start {
+        tracer.started_cold(trace, receipt);
+    }
+    trace.ready();
+}
+
+/// The request has `slot`, and gets the header that names this attempt.
+pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl Offer) {
+    let Some(trace) = trace else { return };
+    if let Some(header) = trace.begin_attempt(&slot.endpoint, slot.was_queued) {
+        request.set_header(TRACEPARENT, header);
+    }
+}
+
+pub(crate) fn end_attempt<R: Offer>(trace: &mut Trace, sent: &Result<R::Response, ForwardFailure<R>>) {
+    let Some(trace) = trace else { return };
+    trace.end_attempt(match sent {
+        Ok(response) => AttemptResult::Status(R::status(response).as_u16()),
+        Err(failure) => AttemptResult::Failed(error_of(failure)),
+    });
+}
+
+/// The request becomes a message for `destination`. Returns its context, and the value of `traceparent` that names it.
+pub(crate) fn begin_send(trace: &mut Trace, destination: &Arc<str>) -> (Option<TraceContext>, Option<HeaderValue>) {
+    let Some(trace) = trace else { return (None, None) };
+    let header = trace.begin_send(destination);
+    (trace.sent(), header)
+}
+
+pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
+    if let Some(trace) = trace {
+        trace.end_send(id);
+    }
+}
+
+/// One attempt to deliver a queued request, whose headers then name it.
+pub(crate) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: &mut HeaderMap) -> DeliveryMarks {
+    let tracer = gateway.tracer.as_ref()?;
+    let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    let message = Message {
+        destination: Arc::clone(&function.name),
+        id: text(ELEMENT_ID).map(str::to_owned),
+        attempt: text(TRY_NUMBER).and_then(|number| number.parse().ok()).unwrap_or(1),
+        function: None,
+    };
+    let trace = tracer.begin_delivery(sender(headers), message);
+    if let Some(header) = trace.header() {
+        headers.insert(TRACEPARENT, header);
+    }
+    Some(trace)
+}
+
+/// One attempt to deliver an event to `endpoint`.
+pub(crate) fn begin_event(
+    gateway: &Gateway,
+    sender: Option<TraceContext>,
+    message: impl FnOnce() -> Message,
+    endpoint: &Arc<Endpoint>,
+    request: &mut impl Offer,
+) -> DeliveryMarks {
+    // Without a context, the publisher's request has no trace.
+    let (tracer, sender) = (gateway.tracer.as_ref()?, sender?);
+    let mut trace = tracer.begin_delivery(Some(sender), message());
+    trace.sent_to(endpoint);
+    if let Some(header) = trace.header() {
+        request.set_header(TRACEPARENT, header);
+    }
+    Some(trace)
+}
+
+/// `None`: nothing was sent, which is no attempt.
+pub(crate) fn end_delivery(gateway: &Gateway, trace: DeliveryMarks, result: Option<AttemptResult>) {
+    if let (Some(tracer), Some(trace), Some(result)) = (&gateway.tracer, trace, result) {
+        tracer.end_delivery(*trace, result);
+    }
+}
+
+/// The failure's name, as in metrics.
+pub(crate) fn error_of<R>(failure: &ForwardFailure<R>) -> &'static str {
+    match failure {
+        ForwardFailure::Final(rejection) => rejection.name(),
+        ForwardFailure::Unsent(_) => Rejection::ConnectFailed.name(),
+        ForwardFailure::ClientGone => "client-gone",
+    }
+}
+
+pub(crate) fn end(connection: &Connection, trace: Box<RequestTrace>, summary: &RequestSummary<'_>) {
+    let Some(tracer) = &connection.core.gateway.tracer else { return };
+    let caller = || match connection.known_caller()? {
+        Caller::Pod { workload: caller, .. } | Caller::Job { job: caller } => Some(caller.to_string()),
+        Caller::Gateway => Some("gateway".to_owned()),
+        Caller::Outside | Caller::Page => Some("outside".to_owned()),
+    };
+    tracer.end(trace, summary, caller);
+}

@@ -1,0 +1,319 @@
+//! Sends a request to an endpoint and streams the response back, over this core's pooled connections.
+//!
+//! The task of a request drives its HTTP/1.1 connection. HTTP/2 connections are shared by requests, so each has a task.
+
+pub(crate) mod h1;
+mod h2;
+pub mod headers;
+pub mod message;
+pub(crate) mod pool;
+mod response;
+mod upgrade;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+pub use h1::ResponseFault;
+use h1::{H1Failure, H1Request, Upload};
+use headers::HeaderScan;
+pub(crate) use headers::clean_trailers;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
+use hyper::body::Body as HttpBody;
+use hyper::ext::ReasonPhrase;
+use message::{Malformed, ResponseHead, write_header};
+pub(crate) use pool::{Pool, PoolLimits};
+use response::FunctionBody;
+pub(crate) use response::ResponseBody;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_table::view::Endpoint;
+use upgrade::Tunnel;
+
+use crate::body::{Body, BodyFault, RequestBody};
+use crate::budget::body::Buffer;
+use crate::outcome::RequestOutcome;
+use crate::rejection::Rejection;
+use crate::slot::Slot;
+
+/// A request that can be offered to one endpoint after the other.
+pub(crate) trait Offer: Sized {
+    type Response;
+
+    fn set_header(&mut self, name: HeaderName, value: HeaderValue);
+
+    /// Sends it and waits for the head of the response.
+    async fn send(self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<Self::Response, ForwardFailure<Self>>;
+
+    fn status(response: &Self::Response) -> StatusCode;
+}
+
+/// A request for an endpoint, with headers that can be changed and a body that may still arrive.
+pub(crate) struct Outbound {
+    head: request::Parts,
+    body: RequestBody,
+    /// The target without the endpoint's base path.
+    inner: Option<Uri>,
+}
+
+/// Largest response body that is read only to reuse the connection. Beyond it a new connection is cheaper.
+const DISCARDED_BYTES_MAX: u64 = 256 * 1024;
+
+/// Why there is no response.
+pub(crate) enum ForwardFailure<R = Box<Outbound>> {
+    /// Nothing of the request was sent: it may be offered to another endpoint.
+    Unsent(R),
+    /// The request must not be offered again: the function may have received it, or a limit was reached.
+    Final(Rejection),
+    /// The client closed the connection.
+    ClientGone,
+}
+
+/// A function's response with its connection; `relay` turns it into the client's response.
+pub(crate) struct UpstreamResponse {
+    response: Response<()>,
+    body: UpstreamBody,
+}
+
+enum UpstreamBody {
+    Function(FunctionBody),
+    Tunnel(Tunnel),
+}
+
+impl UpstreamResponse {
+    pub(crate) fn status(&self) -> StatusCode {
+        self.response.status()
+    }
+
+    /// Reads and drops the body, so that the connection can be reused.
+    pub(crate) async fn discard_body(self) {
+        if let UpstreamBody::Function(body) = self.body {
+            response::discard(body, DISCARDED_BYTES_MAX).await;
+        }
+    }
+}
+
+/// Rewrites the head for the function. `path_offset` is where the function's own path starts; `peer` is the client's
+/// address. Clients may upgrade the connection to WebSocket and to `upgrade_protocols`.
+pub fn prepare(head: &mut request::Parts, path_offset: usize, peer: &HeaderValue, upgrade_protocols: &[String]) {
+    let scan = HeaderScan::of(&head.headers);
+    if scan.has_hop_by_hop {
+        upgrade::remember(head, upgrade_protocols);
+    }
+    if head.version == Version::HTTP_2 {
+        headers::join_cookies(&mut head.headers);
+    }
+    let target = head.uri.path_and_query().expect("a routed request has a path");
+    let inner = headers::inner_target(target, path_offset);
+    headers::prepare_request(&mut head.headers, scan, head.uri.authority(), peer);
+    head.uri = inner;
+}
+
+/// Sends the request and waits up to `timeout` for the head of the response. The caller holds a slot of the endpoint.
+pub(crate) async fn send<R: Offer>(
+    pool: &Rc<Pool>,
+    endpoint: &Arc<Endpoint>,
+    request: R,
+    timeout: Duration,
+) -> Result<R::Response, ForwardFailure<R>> {
+    let sent = tokio::time::timeout(timeout, request.send(pool, endpoint)).await;
+    sent.unwrap_or_else(|_elapsed| {
+        pool.stop_sharing(endpoint.id);
+        Err(ForwardFailure::Final(Rejection::ResponseTimeout { after: timeout }))
+    })
+}
+
+impl Offer for Box<Outbound> {
+    type Response = UpstreamResponse;
+
+    fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
+        self.head.headers.insert(name, value);
+    }
+
+    async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
+        if let Some(base) = &endpoint.base_path {
+            // The original is kept for the next endpoint.
+            let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
+            match headers::below(base, inner) {
+                Some(target) => self.head.uri = target,
+                None => return Err(ForwardFailure::Final(Rejection::TargetTooLong)),
+            }
+        }
+        let (response, body) = match endpoint.protocol {
+            UpstreamProtocol::H2c => h2::send(pool, endpoint, self).await?,
+            UpstreamProtocol::Http1 => {
+                let protocol = upgrade::announce(&mut self.head);
+                let (response, body) = match h1::send(pool, endpoint, &mut *self).await {
+                    Ok(answer) => answer,
+                    Err(H1Failure::Unsent) => return Err(ForwardFailure::Unsent(self)),
+                    Err(H1Failure::NoResponse) => return Err(ForwardFailure::Final(Rejection::ResponseFailed)),
+                    Err(H1Failure::Body(fault)) => return Err(fault.into()),
+                };
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    let tunnel = protocol.and_then(|name| Tunnel::new(&mut self.head, &response, name, body));
+                    // Without one, the client would take the bytes of the other protocol for a response.
+                    let tunnel = tunnel.ok_or(ForwardFailure::Final(Rejection::ResponseFailed))?;
+                    return Ok(UpstreamResponse { response, body: UpstreamBody::Tunnel(tunnel) });
+                }
+                (response, FunctionBody::Http1(body))
+            }
+        };
+        Ok(UpstreamResponse { response, body: UpstreamBody::Function(body) })
+    }
+
+    fn status(response: &UpstreamResponse) -> StatusCode {
+        response.status()
+    }
+}
+
+impl H1Request for Outbound {
+    type Head = Response<()>;
+
+    fn method(&self) -> &Method {
+        &self.head.method
+    }
+
+    fn is_repeatable(&self) -> bool {
+        self.head.method.is_idempotent() && self.body.is_end_stream()
+    }
+
+    fn upload(&mut self, endpoint: &Endpoint) -> Upload {
+        let headers = &self.head.headers;
+        let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| message::parse_length(value.as_bytes()));
+        let length = if self.body.is_end_stream() { Some(0) } else { declared.or(self.body.size_hint().exact()) };
+        let head = write_request(&self.head, &endpoint.authority, length);
+        if length == Some(0) {
+            return Upload::whole(head, Bytes::new());
+        }
+        let trailers = if length.is_none() { headers::announced_trailers(headers) } else { Vec::new() };
+        let body = std::mem::replace(&mut self.body, RequestBody::of(Bytes::new()));
+        Upload::streamed(head, body, length, trailers)
+    }
+
+    fn take_back(&mut self, unsent: Upload) {
+        if let Some(body) = unsent.into_body() {
+            self.body = body;
+        }
+    }
+
+    fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Response<()>, Malformed> {
+        let mut response = Response::new(());
+        *response.status_mut() = head.status;
+        *response.headers_mut() = header_map(head)?;
+        if head.status.canonical_reason() != Some(head.reason)
+            && let Ok(reason) = ReasonPhrase::try_from(head.reason.as_bytes())
+        {
+            response.extensions_mut().insert(reason);
+        }
+        Ok(response)
+    }
+}
+
+/// The head of a request over HTTP/1.1. `length`: of the body; `None`: in chunks.
+pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u64>) -> BytesMut {
+    const HEADER_BYTES: usize = 64;
+    let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
+    let mut output = BytesMut::with_capacity(target.len() + (head.headers.len() + 2) * HEADER_BYTES);
+    for part in [head.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
+        output.extend_from_slice(part.as_bytes());
+    }
+    write_header(&mut output, "host", host.as_bytes());
+    let length_text = length.map(|length| length.to_string());
+    for (name, value) in &head.headers {
+        match (name, &length_text) {
+            (&header::HOST | &header::TRANSFER_ENCODING, _) | (&header::CONTENT_LENGTH, None) => {}
+            (&header::CONTENT_LENGTH, Some(length)) => write_header(&mut output, name.as_str(), length.as_bytes()),
+            _ => write_header(&mut output, name.as_str(), value.as_bytes()),
+        }
+    }
+    match length_text {
+        None => write_header(&mut output, "transfer-encoding", b"chunked"),
+        // Without a body most methods need no length.
+        Some(length) if length != "0" && !head.headers.contains_key(header::CONTENT_LENGTH) => {
+            write_header(&mut output, "content-length", length.as_bytes());
+        }
+        Some(_) => {}
+    }
+    output.extend_from_slice(b"\r\n");
+    output
+}
+
+/// The headers of a response. Their values share one piece of memory.
+pub(crate) fn header_map(head: &ResponseHead<'_, '_>) -> Result<HeaderMap, Malformed> {
+    let mut values = BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
+    head.headers.iter().for_each(|header| values.extend_from_slice(header.value));
+    let mut values = values.freeze();
+    let mut map = HeaderMap::with_capacity(head.headers.len());
+    for header in head.headers {
+        let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
+        let value = HeaderValue::from_maybe_shared(values.split_to(header.value.len()));
+        map.append(name, value.map_err(|_invalid| Malformed)?);
+    }
+    Ok(map)
+}
+
+/// The client's response. The slot and the outcome live until the body has been relayed.
+pub(crate) fn relay(response: UpstreamResponse, slot: Slot, mut outcome: RequestOutcome) -> Response<Body> {
+    let (mut head, ()) = response.response.into_parts();
+    headers::prepare_response(&mut head.headers);
+    outcome.set_status(head.status);
+    match response.body {
+        UpstreamBody::Tunnel(tunnel) => tunnel.open(head, slot, outcome),
+        UpstreamBody::Function(body) => {
+            Response::from_parts(head, Body::function(ResponseBody::new(body, slot, outcome)))
+        }
+    }
+}
+
+/// The failure of a request whose connection returned `error`.
+fn failure_of(error: &hyper::Error) -> ForwardFailure {
+    BodyFault::behind(error)
+        .map_or(ForwardFailure::Final(Rejection::ResponseFailed), |fault| body_failure(fault.rejection()))
+}
+
+impl<R> From<BodyFault> for ForwardFailure<R> {
+    fn from(fault: BodyFault) -> Self {
+        body_failure(fault.rejection())
+    }
+}
+
+/// `rejection`: see [`BodyFault::rejection`].
+fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
+    rejection.map_or(ForwardFailure::ClientGone, ForwardFailure::Final)
+}
+
+impl Outbound {
+    /// Boxed: it is handed down through several futures, each of which would have room for it.
+    pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
+        Box::new(Self { head, body, inner: None })
+    }
+
+    pub(crate) fn wants_upgrade(&self) -> bool {
+        upgrade::is_requested(&self.head)
+    }
+
+    /// Buffers up to `limit` bytes of the body. True: it is complete, and `again` can copy the request.
+    pub(crate) async fn buffer_body(&mut self, limit: usize, buffer: &mut Buffer) -> Result<bool, ForwardFailure> {
+        Ok(self.body.read_ahead(limit, buffer).await?)
+    }
+
+    pub(crate) fn has_body(&self) -> bool {
+        !self.body.is_end_stream()
+    }
+
+    /// Copies a request that is buffered or repeatable.
+    pub(crate) fn again(&self) -> Box<Self> {
+        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner: self.inner.clone() })
+    }
+
+    /// The request for hyper, and what `from_request` needs if hyper returns it.
+    fn into_request(self: Box<Self>) -> (Request<RequestBody>, Option<Uri>) {
+        (Request::from_parts(self.head, self.body), self.inner)
+    }
+
+    /// From a request that hyper returned unsent.
+    fn from_request(request: Request<RequestBody>, inner: Option<Uri>) -> Box<Self> {
+        let (head, body) = request.into_parts();
+        Box::new(Self { head, body, inner })
+    }
+}

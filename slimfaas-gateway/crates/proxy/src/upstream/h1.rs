@@ -1,0 +1,431 @@
+//! HTTP/1.1 connections to functions. The task that uses a connection writes and reads it, so that a call costs no
+//! channel and no second task.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use http::{HeaderMap, Method};
+use hyper::body::{Body as _, Frame, SizeHint};
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::net::{self, TcpStream};
+use slimfaas_table::view::Endpoint;
+
+use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
+use super::pool::{Pool, PoolLimits, PooledConnection};
+use crate::body::{BodyFault, RequestBody};
+use crate::io::poll_write_all;
+
+/// How long other endpoints are preferred after a refused connection.
+const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+
+/// Data up to this size is copied for a client that may read slowly, which frees the rest of its buffer.
+const COPIED_BYTES_MAX: usize = 4 * 1024;
+
+/// One connection.
+pub(crate) struct H1 {
+    stream: TcpStream,
+    /// Received, and not taken yet.
+    pub(super) input: BytesMut,
+}
+
+/// A request that can be sent over HTTP/1.1, to one endpoint after the other.
+pub(crate) trait H1Request {
+    /// What it needs to know of its response.
+    type Head;
+
+    fn method(&self) -> &Method;
+
+    /// Whether it is idempotent (RFC 9110 §9.2.2) and can be sent again.
+    fn is_repeatable(&self) -> bool;
+
+    /// The bytes for this endpoint, and the body.
+    fn upload(&mut self, endpoint: &Endpoint) -> Upload;
+
+    /// Nothing of it was sent.
+    fn take_back(&mut self, unsent: Upload);
+
+    fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Self::Head, Malformed>;
+}
+
+/// Why there is no response.
+pub(crate) enum H1Failure {
+    /// Nothing of the request was sent.
+    Unsent,
+    /// The function closed the connection or sent invalid HTTP.
+    NoResponse,
+    /// The client did not send the whole request.
+    Body(BodyFault),
+}
+
+/// Opens a connection. After a failure other endpoints are preferred for a while.
+pub(super) async fn connect(endpoint: &Endpoint, limits: &PoolLimits) -> io::Result<TcpStream> {
+    let connected = net::connect(&endpoint.address, limits.connect_timeout).await;
+    if let Err(error) = &connected {
+        tracing::debug!(pod = %endpoint.pod, address = %endpoint.address, %error, "failed to connect");
+        endpoint.avoid_until(Tick::of(clock::now()) + AVOIDED_AFTER_REFUSAL);
+    }
+    connected
+}
+
+/// Sends the request over a pooled connection or a new one, and waits for the head of the response.
+pub(crate) async fn send<R: H1Request>(
+    pool: &Rc<Pool>,
+    endpoint: &Arc<Endpoint>,
+    request: &mut R,
+) -> Result<(R::Head, H1Body), H1Failure> {
+    // The function may have received the request, and closed the connection.
+    let mut is_repeated = false;
+    loop {
+        let (mut connection, is_new) = match pool.take(endpoint.id) {
+            Some(kept) if !kept.is_usable() => continue,
+            Some(kept) => (kept, false),
+            None => match connect(endpoint, &pool.limits).await {
+                Ok(stream) => (Box::new(H1::new(stream)), true),
+                // The request may have crashed this replica, so others do not get it.
+                Err(_) if is_repeated => return Err(H1Failure::NoResponse),
+                Err(_) => return Err(H1Failure::Unsent),
+            },
+        };
+        let may_repeat = !is_new && !is_repeated && request.is_repeatable();
+        let mut upload = request.upload(endpoint);
+        match connection.exchange(pool, request, &mut upload).await {
+            Ok((head, framing, keeps_open)) => {
+                let connection = PooledConnection::new(pool, endpoint.id, connection);
+                let upload = (!upload.is_complete()).then(|| Box::new(upload));
+                return Ok((head, H1Body { connection, upload, framing, keeps_open }));
+            }
+            Err(ExchangeFailure::Unsent) => {
+                request.take_back(upload);
+                if is_new {
+                    return Err(H1Failure::Unsent);
+                }
+            }
+            // The server may close a pooled connection just before it is used, which is not caused by the request.
+            Err(ExchangeFailure::Closed) if may_repeat => is_repeated = true,
+            Err(ExchangeFailure::Closed | ExchangeFailure::Malformed) => return Err(H1Failure::NoResponse),
+            Err(ExchangeFailure::Body(fault)) => return Err(H1Failure::Body(fault)),
+        }
+    }
+}
+
+enum ExchangeFailure {
+    Unsent,
+    /// Before the first byte of a response.
+    Closed,
+    Malformed,
+    Body(BodyFault),
+}
+
+impl From<Malformed> for ExchangeFailure {
+    fn from(_error: Malformed) -> Self {
+        Self::Malformed
+    }
+}
+
+impl H1 {
+    pub(super) fn new(stream: TcpStream) -> Self {
+        Self { stream, input: BytesMut::new() }
+    }
+
+    /// Whether the server has kept the connection open, and silent, since its last use. A system call only if not.
+    fn is_usable(&self) -> bool {
+        matches!(self.stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Its stream, and what was received already.
+    pub(super) fn into_parts(self) -> (TcpStream, Bytes) {
+        (self.stream, self.input.freeze())
+    }
+
+    async fn exchange<R: H1Request>(
+        &mut self,
+        pool: &Pool,
+        request: &mut R,
+        upload: &mut Upload,
+    ) -> Result<(R::Head, BodyFraming, bool), ExchangeFailure> {
+        poll_fn(|cx| {
+            // The response may come before all of the request was sent.
+            match upload.poll_send(&mut self.stream, cx) {
+                Poll::Ready(Err(UploadFault::Body(fault))) => return Poll::Ready(Err(ExchangeFailure::Body(fault))),
+                Poll::Ready(Err(UploadFault::Connection)) if !upload.is_begun => {
+                    return Poll::Ready(Err(ExchangeFailure::Unsent));
+                }
+                Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => {}
+            }
+            loop {
+                match ready!(pool.buffers.poll_read(&mut self.stream, &mut self.input, usize::MAX, cx)) {
+                    Ok(1..) => {}
+                    Ok(0) | Err(_) if self.input.is_empty() => return Poll::Ready(Err(ExchangeFailure::Closed)),
+                    Ok(0) | Err(_) => return Poll::Ready(Err(ExchangeFailure::Malformed)),
+                }
+                while !self.input.is_empty() {
+                    let read = |head: &ResponseHead<'_, '_>| {
+                        let is_interim = head.status.is_informational() && head.status.as_u16() != 101;
+                        let read = (!is_interim).then(|| request.read(head)).transpose()?;
+                        Ok(read.map(|read| (read, head.body, head.keeps_open)))
+                    };
+                    let Some((length, answer)) = read_response(&self.input, request.method(), read)? else {
+                        if self.input.len() > pool.limits.header_bytes {
+                            return Poll::Ready(Err(ExchangeFailure::Malformed));
+                        }
+                        break;
+                    };
+                    self.input.advance(length);
+                    if let Some(answer) = answer {
+                        return Poll::Ready(Ok(answer));
+                    }
+                }
+            }
+        })
+        .await
+    }
+}
+
+/// A request on its way to a function.
+pub(crate) struct Upload {
+    /// The head, or the line before a chunk.
+    start: BytesMut,
+    data: Bytes,
+    /// The line break after a chunk.
+    end: &'static [u8],
+    /// `None`: all of it is in `data`.
+    body: Option<Box<UploadBody>>,
+    /// Nothing follows after `end`.
+    is_last: bool,
+    /// Something was sent.
+    is_begun: bool,
+}
+
+struct UploadBody {
+    frames: RequestBody,
+    /// What `Content-Length` promises and `frames` has not given yet; `None`: in chunks.
+    left: Option<u64>,
+    /// The trailers that the head announces.
+    trailers: Vec<http::HeaderName>,
+}
+
+enum UploadFault {
+    /// The server takes no more. It may have answered already.
+    Connection,
+    Body(BodyFault),
+}
+
+impl Upload {
+    /// A request whose body is in memory.
+    pub(crate) fn whole(head: BytesMut, body: Bytes) -> Self {
+        Self { start: head, data: body, end: b"", body: None, is_last: true, is_begun: false }
+    }
+
+    /// `length`: `None` sends the body in chunks.
+    pub(crate) fn streamed(
+        head: BytesMut,
+        frames: RequestBody,
+        length: Option<u64>,
+        trailers: Vec<http::HeaderName>,
+    ) -> Self {
+        let body = Some(Box::new(UploadBody { frames, left: length, trailers }));
+        Self { body, is_last: false, ..Self::whole(head, Bytes::new()) }
+    }
+
+    /// The body, of which nothing was sent.
+    pub(crate) fn into_body(self) -> Option<RequestBody> {
+        let mut frames = self.body?.frames;
+        frames.put_back(self.data);
+        Some(frames)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_last && !self.has_pending()
+    }
+
+    fn has_pending(&self) -> bool {
+        !(self.start.is_empty() && self.data.is_empty() && self.end.is_empty())
+    }
+
+    /// Sends as much as the connection takes. Ready once all was sent.
+    fn poll_send(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<Result<(), UploadFault>> {
+        loop {
+            // The first data goes with the head, so that small requests are one packet.
+            if let Some(body) = self.body.as_mut().filter(|_| !self.is_last)
+                && self.data.is_empty()
+                && self.end.is_empty()
+            {
+                match Pin::new(&mut body.frames).poll_frame(cx) {
+                    Poll::Ready(Some(Ok(frame))) => self.add(frame)?,
+                    Poll::Ready(Some(Err(fault))) => return Poll::Ready(Err(UploadFault::Body(fault))),
+                    Poll::Ready(None) => self.finish(HeaderMap::new())?,
+                    Poll::Pending if self.start.is_empty() => return Poll::Pending,
+                    Poll::Pending => {}
+                }
+            }
+            let mut pending = (&mut self.start).chain((&mut self.data).chain(&mut self.end));
+            let length = pending.remaining();
+            let written = poll_write_all(&mut *stream, &mut pending, cx);
+            self.is_begun |= pending.remaining() < length;
+            if ready!(written).is_err() {
+                return Poll::Ready(Err(UploadFault::Connection));
+            }
+            if self.is_last {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+
+    fn add(&mut self, frame: Frame<Bytes>) -> Result<(), UploadFault> {
+        let Some(body) = &mut self.body else { return Ok(()) };
+        let mut data = match frame.into_data() {
+            Ok(data) => data,
+            Err(frame) => return self.finish(frame.into_trailers().unwrap_or_default()),
+        };
+        match &mut body.left {
+            Some(left) => {
+                data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
+                *left -= data.len() as u64;
+                self.is_last = *left == 0;
+            }
+            None if data.is_empty() => {}
+            None => {
+                self.start.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
+                self.end = b"\r\n";
+            }
+        }
+        self.data = data;
+        Ok(())
+    }
+
+    /// The body has ended.
+    fn finish(&mut self, trailers: HeaderMap) -> Result<(), UploadFault> {
+        let Some(UploadBody { left, trailers: announced, .. }) = self.body.as_deref() else { return Ok(()) };
+        if left.is_some() {
+            // The server would wait for the rest.
+            return Err(UploadFault::Body(BodyFault::Short));
+        }
+        self.is_last = true;
+        self.start.extend_from_slice(b"0\r\n");
+        for (name, value) in trailers.iter().filter(|(name, _)| announced.contains(name)) {
+            write_header(&mut self.start, name.as_str(), value.as_bytes());
+        }
+        self.start.extend_from_slice(b"\r\n");
+        Ok(())
+    }
+}
+
+/// Why a response ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum ResponseFault {
+    #[error("the function closed the connection")]
+    Closed,
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error("the client did not send the whole request")]
+    Request(#[source] BodyFault),
+    #[error(transparent)]
+    Http2(#[from] hyper::Error),
+}
+
+/// The body of a response, with its connection.
+pub(crate) struct H1Body {
+    connection: PooledConnection,
+    /// What is left of the request.
+    upload: Option<Box<Upload>>,
+    framing: BodyFraming,
+    keeps_open: bool,
+}
+
+impl H1Body {
+    /// What comes next. Data stays for [`Self::data`]. It is never empty.
+    pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, ResponseFault>> {
+        self.poll_upload(cx)?;
+        let PooledConnection { connection, pool, .. } = &mut self.connection;
+        loop {
+            match self.framing.next(&mut connection.input)? {
+                BodyPart::Data(0) => {
+                    match ready!(pool.buffers.poll_read(&mut connection.stream, &mut connection.input, usize::MAX, cx))
+                    {
+                        Ok(1..) => {}
+                        Ok(0) if self.framing == BodyFraming::UntilClose => self.framing = BodyFraming::Length(0),
+                        Ok(0) | Err(_) => return Poll::Ready(Err(ResponseFault::Closed)),
+                    }
+                }
+                part => return Poll::Ready(Ok(part)),
+            }
+        }
+    }
+
+    /// Whether a part of the request was not sent yet.
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Sends what it can of the rest of the request.
+    pub(crate) fn poll_upload(&mut self, cx: &mut Context<'_>) -> Result<(), ResponseFault> {
+        let Some(upload) = &mut self.upload else { return Ok(()) };
+        match upload.poll_send(&mut self.connection.connection.stream, cx) {
+            Poll::Pending => {}
+            Poll::Ready(Err(UploadFault::Body(fault))) => return Err(ResponseFault::Request(fault)),
+            Poll::Ready(Ok(())) => self.upload = None,
+            Poll::Ready(Err(UploadFault::Connection)) => (self.upload, self.keeps_open) = (None, false),
+        }
+        Ok(())
+    }
+
+    /// The next `bytes` of data.
+    pub(crate) fn data(&self, bytes: usize) -> &[u8] {
+        &self.connection.connection.input[..bytes]
+    }
+
+    /// Removes so much data.
+    pub(crate) fn skip(&mut self, bytes: usize) {
+        self.connection.connection.input.advance(bytes);
+        self.framing.take(bytes);
+    }
+
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+        Poll::Ready(match ready!(self.poll_part(cx)) {
+            Ok(BodyPart::Data(bytes)) => {
+                let data = if bytes > COPIED_BYTES_MAX {
+                    self.framing.take(bytes);
+                    self.connection.connection.input.split_to(bytes).freeze()
+                } else {
+                    let data = Bytes::copy_from_slice(self.data(bytes));
+                    self.skip(bytes);
+                    data
+                };
+                Some(Ok(Frame::data(data)))
+            }
+            Ok(BodyPart::Trailers(trailers)) => Some(Ok(Frame::trailers(trailers))),
+            Ok(BodyPart::End) => None,
+            Err(fault) => Some(Err(fault)),
+        })
+    }
+
+    pub(crate) fn framing(&self) -> BodyFraming {
+        self.framing
+    }
+
+    pub(super) fn size_hint(&self) -> SizeHint {
+        match self.framing {
+            BodyFraming::Length(left) => SizeHint::with_exact(left),
+            BodyFraming::Chunks(_) | BodyFraming::UntilClose => SizeHint::default(),
+        }
+    }
+
+    /// Returns the connection to the pool, if both sides have finished and keep it open.
+    pub(crate) fn give_back(self, now: clock::Instant) {
+        let is_silent = self.connection.connection.input.is_empty();
+        if self.framing.is_over() && self.keeps_open && self.upload.is_none() && is_silent {
+            self.connection.give_back(now);
+        }
+    }
+
+    /// The connection of a response that switches protocols.
+    pub(super) fn into_connection(self) -> H1 {
+        *self.connection.connection
+    }
+}

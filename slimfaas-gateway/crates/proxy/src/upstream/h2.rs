@@ -1,0 +1,91 @@
+//! HTTP/2 with prior knowledge (gRPC): one connection per core and endpoint, shared by its requests.
+
+use std::future::Future;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use http::uri::{Parts, Scheme};
+use http::{Response, Uri, Version, header};
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use slimfaas_table::view::Endpoint;
+
+use super::pool::Pool;
+use super::response::FunctionBody;
+use super::{ForwardFailure, Outbound, body_failure, failure_of, h1};
+use crate::body::RequestBody;
+
+/// Runs hyper's tasks on this core.
+#[derive(Clone, Copy)]
+pub(super) struct LocalExecutor;
+
+impl<F> hyper::rt::Executor<F> for LocalExecutor
+where
+    F: Future + 'static,
+{
+    #[expect(clippy::disallowed_methods, reason = "these tasks end with the connection that they serve")]
+    fn execute(&self, future: F) {
+        tokio::task::spawn_local(future);
+    }
+}
+
+async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
+    let stream = h1::connect(endpoint, &pool.limits).await.ok()?;
+    let mut builder = http2::Builder::new(LocalExecutor);
+    builder.timer(TokioTimer::new()).adaptive_window(true);
+    let (sender, driver) = builder.handshake(TokioIo::new(stream)).await.ok()?;
+    hyper::rt::Executor::execute(&LocalExecutor, driver);
+    pool.put_shared(endpoint.id, sender.clone());
+    Some(sender)
+}
+
+pub(super) async fn send(
+    pool: &Rc<Pool>,
+    endpoint: &Arc<Endpoint>,
+    mut outbound: Box<Outbound>,
+) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
+    outbound.head.version = Version::HTTP_2;
+    outbound.head.headers.remove(header::HOST);
+    outbound.head.uri = absolute(&outbound.head.uri, endpoint);
+    let note = outbound.body.note();
+    let known = pool.share(endpoint.id);
+    let mut reused = known.is_some();
+    let mut sender = known;
+    loop {
+        let mut open_sender = match sender.take() {
+            Some(sender) => sender,
+            None => match open(pool, endpoint).await {
+                Some(opened) => opened,
+                None => return Err(ForwardFailure::Unsent(outbound)),
+            },
+        };
+        let (request, inner) = outbound.into_request();
+        match open_sender.try_send_request(request).await {
+            Ok(response) => {
+                let (mut head, body) = response.into_parts();
+                // Clients close the connection after a response of an older version.
+                head.version = Version::HTTP_11;
+                return Ok((Response::from_parts(head, ()), FunctionBody::Http2(body, note)));
+            }
+            Err(mut unsent) => match unsent.take_message() {
+                Some(request) if reused => {
+                    reused = false;
+                    outbound = Outbound::from_request(request, inner);
+                }
+                Some(request) => return Err(ForwardFailure::Unsent(Outbound::from_request(request, inner))),
+                None => {
+                    let fault = note.get().cloned();
+                    return Err(fault.map_or_else(|| failure_of(unsent.error()), body_failure));
+                }
+            },
+        }
+    }
+}
+
+fn absolute(uri: &Uri, endpoint: &Endpoint) -> Uri {
+    let mut parts = Parts::default();
+    parts.scheme = Some(Scheme::HTTP);
+    parts.authority = endpoint.authority.to_str().ok().and_then(|authority| authority.parse().ok());
+    parts.path_and_query = uri.path_and_query().cloned();
+    Uri::from_parts(parts).expect("scheme, authority and path make a target")
+}

@@ -1,0 +1,140 @@
+//! Upgraded connections (WebSocket): after the function's 101, bytes are copied both ways until one side closes.
+
+use std::future::Future;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{self, HeaderValue};
+use http::{Response, Version, request, response};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use slimfaas_runtime::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+
+use super::h1::H1Body;
+use crate::body::Body;
+use crate::outcome::RequestOutcome;
+use crate::slot::Slot;
+
+/// How long the other side may still send after one side has closed, so that an idle peer does not keep the slot.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// For the last data of a function, after the client's direction has failed.
+const LAST_DATA: Duration = Duration::from_secs(1);
+
+/// The protocol that the client asked for, kept while the connection headers are removed.
+#[derive(Clone)]
+struct RequestedUpgrade(HeaderValue);
+
+/// Both ends of an upgraded connection.
+pub(super) struct Tunnel {
+    client: OnUpgrade,
+    function: TcpStream,
+    /// What the function sent right after its response.
+    ahead: Bytes,
+    protocol: HeaderValue,
+}
+
+/// Allowed without an annotation.
+const WEBSOCKET: &str = "websocket";
+
+/// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket or one of `others`.
+/// Other requests are forwarded without the upgrade: with `h2c`, requests in the tunnel would bypass all rules.
+pub(super) fn remember(head: &mut request::Parts, others: &[String]) {
+    if head.version != Version::HTTP_11 {
+        return;
+    }
+    let mut protocols = head.headers.get_all(header::UPGRADE).iter();
+    let (Some(protocol), None) = (protocols.next(), protocols.next()) else { return };
+    let is_allowed = protocol.to_str().is_ok_and(|name| {
+        name.eq_ignore_ascii_case(WEBSOCKET) || others.iter().any(|other| name.eq_ignore_ascii_case(other))
+    });
+    let lists_upgrade = |value: &HeaderValue| {
+        value.to_str().is_ok_and(|value| value.split(',').any(|name| name.trim().eq_ignore_ascii_case("upgrade")))
+    };
+    if is_allowed && head.headers.get_all(header::CONNECTION).iter().any(lists_upgrade) {
+        let requested = RequestedUpgrade(protocol.clone());
+        head.extensions.insert(requested);
+    }
+}
+
+pub(super) fn is_requested(head: &request::Parts) -> bool {
+    head.extensions.get::<RequestedUpgrade>().is_some()
+}
+
+/// Adds the requested upgrade to the headers for the function, and returns its name.
+pub(super) fn announce(head: &mut request::Parts) -> Option<HeaderValue> {
+    let RequestedUpgrade(protocol) = head.extensions.get::<RequestedUpgrade>()?.clone();
+    head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    head.headers.insert(header::UPGRADE, protocol.clone());
+    Some(protocol)
+}
+
+impl Tunnel {
+    /// After the function's 101. `None`: the client's connection cannot switch.
+    pub(super) fn new(
+        request: &mut request::Parts,
+        response: &Response<()>,
+        protocol: HeaderValue,
+        body: H1Body,
+    ) -> Option<Self> {
+        let client = request.extensions.remove::<OnUpgrade>()?;
+        let protocol = response.headers().get(header::UPGRADE).cloned().unwrap_or(protocol);
+        let (function, ahead) = body.into_connection().into_parts();
+        Some(Self { client, function, ahead, protocol })
+    }
+
+    /// The 101 for the client. The tunnel starts once it is sent.
+    #[expect(clippy::disallowed_methods, reason = "ends with either of its two connections, or with the core")]
+    pub(super) fn open(self, mut head: response::Parts, slot: Slot, outcome: RequestOutcome) -> Response<Body> {
+        head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        head.headers.insert(header::UPGRADE, self.protocol);
+        let (client, function, ahead) = (self.client, self.function, self.ahead);
+        let holder = outcome.holder();
+        let relaying = tokio::task::spawn_local(async move {
+            let _slot = slot;
+            let Ok(client) = client.await else { return };
+            let mut drain = outcome.drain();
+            let ended = tokio::select! {
+                biased; // received data is forwarded first
+                ended = relay(client, function, &ahead) => ended,
+                () = drain.forced() => Ok(()),
+            };
+            outcome.tunnel_ended(ended);
+        });
+        holder.served_by(relaying.abort_handle());
+        Response::from_parts(head, Body::empty())
+    }
+}
+
+/// Copies both ways until both sides have closed, or [`LINGER`] after one has.
+async fn relay(client: Upgraded, function: TcpStream, ahead: &[u8]) -> io::Result<()> {
+    let (from_client, to_client) = split(TokioIo::new(client));
+    let (from_function, to_function) = function.into_split();
+    let up = one_way(from_client, to_function);
+    let down = one_way(ahead.chain(from_function), to_client);
+    tokio::pin!(up, down);
+    tokio::select! {
+        biased; // the order does not matter
+        ended = &mut up => {
+            if ended.is_err() {
+                // A function that takes no more may have sent its last data before.
+                let _ended = tokio::time::timeout(LAST_DATA, &mut down).await;
+            }
+            rest(ended, down).await
+        }
+        ended = &mut down => rest(ended, up).await,
+    }
+}
+
+async fn one_way(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    tokio::io::copy(&mut from, &mut to).await?;
+    to.shutdown().await
+}
+
+/// Waits for the other direction after `first` has ended.
+async fn rest(first: io::Result<()>, other: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    first?;
+    tokio::time::timeout(LINGER, other).await.unwrap_or(Ok(()))
+}

@@ -1,0 +1,78 @@
+//! Waits until a function has a ready endpoint. Changes of the table end the wait, without polling.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_table::Table;
+use slimfaas_table::start::{ColdStart, StartReceipt};
+use slimfaas_table::view::Function;
+use slimfaas_table::wake::Wake;
+
+use crate::rejection::Rejection;
+
+/// Counts a waiting request until dropped.
+pub(crate) struct WaitingRequest<'a>(&'a AtomicU32);
+
+impl<'a> WaitingRequest<'a> {
+    pub(crate) fn enter(function: &'a Function, limit: u32) -> Result<Self, Rejection> {
+        let waiting = Self(&function.live.waiting);
+        if waiting.0.fetch_add(1, Ordering::Relaxed) >= limit {
+            return Err(Rejection::TooManyWaiting { limit });
+        }
+        Ok(waiting)
+    }
+}
+
+impl Drop for WaitingRequest<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A function with at least one endpoint.
+pub(crate) struct Ready {
+    pub(crate) function: Arc<Function>,
+    /// Set if the request had to wait. Boxed to keep the future of other calls small.
+    pub(crate) cold_start: Option<Box<ColdStart>>,
+}
+
+/// Returns the function once it has an endpoint; wakes it and waits up to `after` if necessary.
+pub(crate) async fn ready(
+    table: &Table,
+    wake: &dyn Wake,
+    function: Arc<Function>,
+    waiting_max: u32,
+    after: Duration,
+) -> Result<Ready, Rejection> {
+    if !function.endpoints.is_empty() {
+        return Ok(Ready { function, cold_start: None });
+    }
+    let started = clock::now();
+    let waiting = WaitingRequest::enter(&function, waiting_max)?;
+    wake.wake(&function, Tick::of(started));
+    let ready = tokio::time::timeout_at(started + after, endpoint(table, &function))
+        .await
+        .map_err(|_elapsed| Rejection::WakeTimeout { after })??;
+    drop(waiting);
+    let now = clock::now();
+    function.live.cold_starts.record(now.duration_since(started));
+    let waited = function.live.start.receipt(started, now);
+    function.live.last_start.record(StartReceipt { at: clock::unix_millis(), waited });
+    Ok(Ready { function: ready, cold_start: Some(Box::new(waited)) })
+}
+
+async fn endpoint(table: &Table, function: &Function) -> Result<Arc<Function>, Rejection> {
+    loop {
+        let changed = function.live.changed();
+        tokio::pin!(changed);
+        changed.as_mut().enable();
+        match table.view().function(&function.id) {
+            None => return Err(Rejection::FunctionRemoved),
+            Some(now) if !now.endpoints.is_empty() => return Ok(Arc::clone(now)),
+            Some(_) => {}
+        }
+        changed.await;
+    }
+}

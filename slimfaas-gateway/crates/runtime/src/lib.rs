@@ -1,0 +1,9 @@
+//! Process infrastructure for all binaries: clocks, sockets, signals, task supervision and graceful shutdown.
+
+pub mod clock;
+pub mod drain;
+pub mod net;
+pub mod readiness;
+pub mod resources;
+pub mod signal;
+pub mod workers;

@@ -1,0 +1,394 @@
+//! How many replicas a function should have, and why. Pure: every input is a value, time comes as ages.
+//!
+//! A function is needed while requests wait for it, or if it was used less than its inactivity timeout ago; uses
+//! include those of its dependents, transitively, and its schedule. Needed: at least `ReplicasAtStart`, more if its
+//! owner asked for more. Not needed: `ReplicasMin`. Replicas are only ever added once what the function depends on is
+//! ready.
+
+use std::fmt;
+use std::time::Duration;
+
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::FunctionSpec;
+
+use crate::demand::{DemandSummary, Needed};
+use crate::depends::Blocker;
+use crate::forecast::ExpectedCall;
+
+/// The end of a request is not reported to the scaler, so a busy function is checked again after its inactivity
+/// timeout: it cannot be idle earlier. This bounds the interval for a timeout of zero.
+const BUSY_RECHECK_MIN: Duration = Duration::from_secs(1);
+
+/// How often frozen functions are checked for an agent that has become silent.
+const FROZEN_RECHECK: Duration = Duration::from_secs(60);
+
+/// One function at one moment. Ages are times from an event to this moment, at most a millisecond too short.
+#[derive(Clone, Debug)]
+pub struct Reading<'a> {
+    pub spec: &'a FunctionSpec,
+    pub replicas_requested: u32,
+    pub replicas_ready: u32,
+    /// Requests that wait for the function.
+    pub waiting: u32,
+    /// Requests being answered.
+    pub in_flight: u32,
+    /// Since the last call; `None`: never called.
+    pub since_call: Option<Duration>,
+    /// Since the gateway first saw the function.
+    pub since_seen: Duration,
+    /// Since the last call of any function; zero while one is being answered.
+    pub since_any_call: Option<Duration>,
+    /// A function that was never called counts as called when it was first seen.
+    pub awake_when_never_called: bool,
+    pub schedule: ScheduleAges,
+    /// What the functions that depend on this one ask of it.
+    pub dependents: Dependents,
+    /// A dependency that is not ready.
+    pub blocked_by: Option<Blocker>,
+    /// The cluster found no place for a pod of it.
+    pub unschedulable: bool,
+    /// What the demand rule says; `None`: its owner has not asked for it.
+    pub demand: Option<Needed>,
+    /// Another program that sets the replicas too.
+    pub autoscaler: Option<&'a Autoscaler>,
+    /// What its triggers ask for; `None`: it has none.
+    pub triggers: Option<u32>,
+    /// Its calls come by the clock.
+    pub expected: Option<ExpectedCall>,
+    /// Its pods may be frozen when it is not needed.
+    pub frozen: Option<FrozenPods>,
+}
+
+/// `scaler::schedule::Outcome`, as times from or to this moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScheduleAges {
+    pub since_wake: Option<Duration>,
+    pub idle_timeout: Option<Duration>,
+    pub change_in: Option<Duration>,
+}
+
+/// Activity of the functions that depend, directly or not, on this one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dependents {
+    /// One that has requests now, or is not up yet though it should be.
+    pub waiting: Option<FunctionId>,
+    /// The one that was used last, and how long ago.
+    pub called: Option<(Duration, FunctionId)>,
+}
+
+/// What a function asks of those it depends on, by itself: without what its own dependents ask of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Own {
+    /// Requests wait or are being answered.
+    pub busy: bool,
+    /// It should be up and is not, so its dependencies must be.
+    pub starting: bool,
+    pub since_used: Option<Duration>,
+}
+
+/// Wanted replicas of one function.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    pub replicas: u32,
+    pub reason: Reason,
+    /// When the decision may change though nothing happens; `None`: never.
+    pub next: Option<Duration>,
+    /// A call to it, or to a function that depends on it, would change this decision or those for its dependencies.
+    pub awaits_call: bool,
+    /// How long the function stays needed if nothing happens; `None`: it is not needed.
+    pub needed_for: Option<Duration>,
+    /// How long replicas that are not needed stay, frozen.
+    pub frozen_for: Option<Duration>,
+    pub may_freeze: MayFreeze,
+    /// The inactivity timeout that applied.
+    pub idle_timeout: Duration,
+    /// What the demand rule wants, also where another program decides.
+    pub demand: Option<(u32, DemandSummary)>,
+}
+
+/// Why a function has the replicas that it has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Reason {
+    /// Requests wait for it.
+    WaitingRequests,
+    /// Requests are being answered.
+    Busy,
+    /// Called within its inactivity timeout.
+    Call,
+    /// A wake-up of its schedule within its inactivity timeout.
+    Schedule,
+    /// A function that depends on it has requests, or waits to start.
+    DependentWaiting(FunctionId),
+    /// A function that depends on it was used within this one's inactivity timeout.
+    DependentCalled(FunctionId),
+    /// Some function was called, and this one wakes with any.
+    AnyCalled,
+    /// Never called, and the operator wants such functions awake at first.
+    NeverCalled,
+    /// Found running when first seen: when it was last called is not known, so it gets one inactivity timeout.
+    FoundRunning,
+    /// Not needed.
+    #[default]
+    Idle,
+    /// Not needed, and its owner asked for a minimum.
+    ReplicasMin,
+    /// Not needed, and its owner wants it frozen for a time.
+    Frozen,
+    /// Needed, but what it depends on is not ready.
+    BlockedByDependency(Blocker),
+    /// More replicas are wanted, but the cluster has no place for those already asked for.
+    Unschedulable,
+    /// Its calls need more or fewer replicas than it has.
+    Demand(DemandSummary),
+    /// Another program sets its replicas.
+    Autoscaler(Autoscaler),
+    /// The triggers of `SlimFaas/Scale`.
+    Triggers,
+    /// Its calls come by the clock, and the next one is due.
+    ExpectedCall,
+}
+
+impl Reason {
+    /// Stable text, for a metric's label.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::WaitingRequests => "waiting_requests",
+            Self::Busy => "busy",
+            Self::Call => "call",
+            Self::Schedule => "schedule",
+            Self::DependentWaiting(_) => "dependent_waiting",
+            Self::DependentCalled(_) => "dependent_called",
+            Self::AnyCalled => "any_called",
+            Self::NeverCalled => "never_called",
+            Self::FoundRunning => "found_running",
+            Self::Idle => "idle",
+            Self::ReplicasMin => "replicas_min",
+            Self::Frozen => "frozen",
+            Self::BlockedByDependency(_) => "blocked_by_dependency",
+            Self::Unschedulable => "unschedulable",
+            Self::Demand(_) => "demand",
+            Self::Autoscaler(_) => "autoscaler",
+            Self::Triggers => "triggers",
+            Self::ExpectedCall => "expected_call",
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())?;
+        match self {
+            Self::DependentWaiting(function) | Self::DependentCalled(function) => write!(f, " {function}"),
+            Self::BlockedByDependency(blocker) => write!(f, " {blocker}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Decides for one function.
+pub fn decide(reading: &Reading<'_>) -> Decision {
+    let requested = reading.replicas_requested;
+    // An autoscaler with a minimum would raise a lower number at once.
+    let autoscaler_min = reading.autoscaler.map_or(0, |autoscaler| autoscaler.replicas_min);
+    let floor = replicas_when_needed(reading.spec).max(autoscaler_min);
+    let need = reading.need();
+    let needed = need.is_some();
+    let demand = reading.demand.map(|demand| (demand.replicas.max(floor), demand.because));
+    let demand = if needed { demand } else { demand.map(|(_, because)| (reading.replicas_when_unneeded().0, because)) };
+    let autoscaler = reading.autoscaler.filter(|_| requested > 0);
+    let (wanted, reason, lasts) = match (need, autoscaler, demand) {
+        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.spec.replicas_min > 0 => {
+            (requested, Reason::Autoscaler(autoscaler.clone()), None)
+        }
+        (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
+        (Some(need), None, None) if reading.triggers.is_none() || requested == 0 => {
+            // More than the floor is the owner's wish: it stays while the function is needed.
+            (requested.max(floor), need.reason, Some(need.lasts))
+        }
+        (Some(need), None, demand) => {
+            let by_triggers = reading.triggers.unwrap_or(0);
+            let (wanted, reason) = match demand {
+                Some((wanted, because)) if wanted > by_triggers => (wanted, Reason::Demand(because)),
+                _ => (by_triggers.max(floor), Reason::Triggers),
+            };
+            let is_change = requested > 0 && wanted != requested;
+            (wanted, if is_change { reason } else { need.reason }, Some(need.lasts))
+        }
+        // Metrics keep a function up, or start it.
+        (None, ..) if reading.triggers.is_some_and(|wanted| wanted > reading.spec.replicas_min) => {
+            (reading.triggers.unwrap_or(0), Reason::Triggers, None)
+        }
+        (None, ..) => reading.frozen_replicas(floor).unwrap_or_else(|| reading.replicas_when_unneeded()),
+    };
+    let may_freeze = reading.may_freeze(&reason);
+    let (needed_for, frozen_for) = if reason == Reason::Frozen { (None, lasts) } else { (lasts, None) };
+    let awaits_call = (!needed && (wanted < floor || may_freeze == MayFreeze::Yes))
+        || reason == Reason::ExpectedCall
+        || reading.demand.is_some_and(|demand| demand.next.is_none());
+    let by_demand = reading.demand.and_then(|demand| demand.next);
+    let call_in = match reading.expected {
+        Some(ExpectedCall::In(time)) => Some(time),
+        Some(ExpectedCall::Now(_)) | None => None,
+    };
+    let is_reported = reading.frozen.as_ref().is_some_and(|pods| pods.unreported + pods.awaited == 0);
+    let frozen_recheck =
+        (may_freeze != MayFreeze::No).then_some(if is_reported { FROZEN_RECHECK } else { REPORT_GRACE });
+    let next = [lasts, reading.schedule.change_in, by_demand, call_in, frozen_recheck].into_iter().flatten().min();
+    let decision = Decision {
+        replicas: wanted,
+        reason,
+        next,
+        awaits_call,
+        needed_for,
+        frozen_for,
+        may_freeze,
+        idle_timeout: reading.idle_timeout(),
+        demand,
+    };
+    if wanted <= requested {
+        return decision;
+    }
+    if let Some(blocker) = &reading.blocked_by {
+        let next = [next, blocker.recheck()].into_iter().flatten().min();
+        let reason = Reason::BlockedByDependency(blocker.clone());
+        return Decision { replicas: requested, reason, next, ..decision };
+    }
+    if reading.unschedulable && requested > 0 {
+        return Decision { replicas: requested, reason: Reason::Unschedulable, ..decision };
+    }
+    decision
+}
+
+/// What the function asks of its dependencies by itself.
+pub fn own(reading: &Reading<'_>) -> Own {
+    let busy = reading.waiting > 0 || reading.in_flight > 0;
+    let since_used = reading.uses().filter_map(|(age, _)| age).min();
+    let is_expected = matches!(reading.expected, Some(ExpectedCall::Now(_)));
+    let is_wanted = reading.triggers.is_some_and(|wanted| wanted > reading.spec.replicas_min);
+    let used = busy || is_expected || is_wanted || since_used.is_some_and(|age| age < reading.idle_timeout());
+    let wanted = if used { replicas_when_needed(reading.spec) } else { reading.spec.replicas_min };
+    let starting = wanted > 0 && (reading.replicas_requested < wanted || reading.replicas_ready == 0);
+    Own { busy, starting, since_used }
+}
+
+/// Whether a call would make the function start, or need its dependencies for a start that goes on.
+pub fn would_start(reading: &Reading<'_>) -> bool {
+    let is_up = reading.replicas_requested >= replicas_when_needed(reading.spec) && reading.replicas_ready > 0;
+    !is_up && !own(reading).starting
+}
+
+/// Until the function's own uses no longer ask for its dependencies, if nothing happens; `None`: they do not.
+pub fn unused_in(reading: &Reading<'_>) -> Option<Duration> {
+    let since_used = reading.uses().filter_map(|(age, _)| age).min()?;
+    reading.idle_timeout().checked_sub(since_used).filter(|left| !left.is_zero())
+}
+
+/// `ReplicasAtStart` may be below `ReplicasMin`, which then wins; and it may be zero: as nothing would ever answer the
+/// call that needs the function (or make it ready for its dependents), that means one.
+pub fn replicas_when_needed(spec: &FunctionSpec) -> u32 {
+    spec.replicas_min.max(replicas_to_be_ready(spec))
+}
+
+/// Ready replicas from which dependents may start.
+pub fn replicas_to_be_ready(spec: &FunctionSpec) -> u32 {
+    spec.replicas_at_start.max(1)
+}
+
+struct Need {
+    reason: Reason,
+    /// How long the function stays needed if nothing happens.
+    lasts: Duration,
+}
+
+impl Reading<'_> {
+    fn idle_timeout(&self) -> Duration {
+        self.schedule.idle_timeout.unwrap_or(self.spec.idle_timeout)
+    }
+
+    /// Its own uses, and how long ago each was.
+    fn uses(&self) -> impl Iterator<Item = (Option<Duration>, Reason)> {
+        let never_called = self.awake_when_never_called && self.since_call.is_none();
+        [
+            (self.since_call, Reason::Call),
+            (self.schedule.since_wake, Reason::Schedule),
+            (self.since_any_call.filter(|_| self.spec.wakes_with_any), Reason::AnyCalled),
+            (never_called.then_some(self.since_seen), Reason::NeverCalled),
+        ]
+        .into_iter()
+    }
+
+    fn need(&self) -> Option<Need> {
+        let timeout = self.idle_timeout();
+        if let Some(reason) = self.needed_now() {
+            return Some(Need { reason, lasts: timeout.max(BUSY_RECHECK_MIN) });
+        }
+        let dependent = self.dependents.called.as_ref();
+        let dependent = dependent.map(|(age, function)| (Some(*age), Reason::DependentCalled(function.clone())));
+        let uses = self.uses().chain(dependent).filter_map(|(age, reason)| Some((age?, reason)));
+        if let Some((age, reason)) = uses.filter(|(age, _)| *age < timeout).min_by_key(|(age, _)| *age) {
+            return Some(Need { reason, lasts: timeout - age });
+        }
+        match self.expected {
+            Some(ExpectedCall::Now(lasts)) => Some(Need { reason: Reason::ExpectedCall, lasts }),
+            Some(ExpectedCall::In(_)) | None => None,
+        }
+    }
+
+    fn needed_now(&self) -> Option<Reason> {
+        if self.waiting > 0 {
+            return Some(Reason::WaitingRequests);
+        }
+        if self.in_flight > 0 {
+            return Some(Reason::Busy);
+        }
+        self.dependents.waiting.clone().map(Reason::DependentWaiting)
+    }
+
+    fn may_freeze(&self, reason: &Reason) -> MayFreeze {
+        match reason {
+            Reason::Frozen | Reason::ReplicasMin if self.can_freeze() => MayFreeze::Yes,
+            Reason::FoundRunning | Reason::NeverCalled if self.can_freeze() => MayFreeze::Keep,
+            _ => MayFreeze::No,
+        }
+    }
+
+    fn can_freeze(&self) -> bool {
+        let is_awaited = || self.unused_for() < self.idle_timeout().saturating_add(REPORT_GRACE);
+        let can = |pods: &FrozenPods| pods.obstacle.is_none() && (pods.unreported == 0 || is_awaited());
+        self.frozen.as_ref().is_some_and(can)
+    }
+
+    fn unused_for(&self) -> Duration {
+        let uses = self.uses().filter_map(|(age, _)| age).chain(self.dependents.called.as_ref().map(|(age, _)| *age));
+        uses.min().unwrap_or(self.since_seen)
+    }
+
+    /// As many replicas of a function that is not needed as a call would start, if they can be frozen.
+    fn frozen_replicas(&self, floor: u32) -> Option<(u32, Reason, Option<Duration>)> {
+        let freeze_for = self.spec.freeze_for?;
+        if !self.can_freeze() || self.replicas_when_unneeded().1 != Reason::Idle || self.replicas_requested == 0 {
+            return None;
+        }
+        let left = self.idle_timeout().saturating_add(freeze_for).checked_sub(self.unused_for());
+        let left = left.filter(|left| !left.is_zero())?;
+        Some((self.replicas_requested.min(floor), Reason::Frozen, Some(left)))
+    }
+
+    /// Replicas of a function that is not needed, why, and for how long.
+    fn replicas_when_unneeded(&self) -> (u32, Reason, Option<Duration>) {
+        let min = self.spec.replicas_min;
+        let grace = self.idle_timeout().checked_sub(self.since_seen).filter(|left| !left.is_zero());
+        match grace {
+            Some(left) if self.since_call.is_none() && self.replicas_requested > min => {
+                (self.replicas_requested, Reason::FoundRunning, Some(left))
+            }
+            _ if min > 0 && self.replicas_requested <= min => (min, Reason::ReplicasMin, None),
+            _ => (min, Reason::Idle, None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,438 @@
+//! Dependencies among functions (`DependsOn`). Pure.
+//!
+//! A function keeps everything awake that it depends on, directly or not. Functions that depend on each other in a
+//! cycle do not wait for each other, since none could ever start; the cycle is reported.
+
+use std::collections::btree_map::{self, BTreeMap};
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::Dependency;
+
+use crate::decide::Own;
+
+/// Poll interval for a dependency that is not a function, while a needed function waits for it: nothing reports that it
+/// became ready.
+const RECHECK_OTHER: Duration = Duration::from_millis(200);
+
+/// Poll interval for a dependency that does not exist: most likely a typing error, or a workload yet to be created.
+const RECHECK_UNKNOWN: Duration = Duration::from_secs(5);
+
+/// Who depends on what. Changing a function costs time in proportion to its own dependencies.
+#[derive(Debug, Default)]
+pub struct DependencyGraph {
+    /// What each function depends on, in the order of its `depends_on`.
+    functions: BTreeMap<FunctionId, Vec<Edge>>,
+    /// The functions that name a workload in `depends_on`, whether that workload is a function or not.
+    dependents: BTreeMap<FunctionId, BTreeSet<FunctionId>>,
+}
+
+#[derive(Debug)]
+struct Edge {
+    dependency: Dependency,
+    /// The function that is meant, if there is one of this name. A name means a workload of the same namespace.
+    workload: Option<FunctionId>,
+}
+
+/// A dependency that is not ready.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blocker {
+    pub dependency: Dependency,
+    pub kind: BlockerKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockerKind {
+    Function,
+    /// A helper process or a plain workload.
+    Other,
+    /// There is nothing of that name.
+    Unknown,
+}
+
+impl Blocker {
+    /// When to check again; `None`: the table reports the change.
+    pub fn recheck(&self) -> Option<Duration> {
+        match self.kind {
+            BlockerKind::Function => None,
+            BlockerKind::Other => Some(RECHECK_OTHER),
+            BlockerKind::Unknown => Some(RECHECK_UNKNOWN),
+        }
+    }
+}
+
+impl fmt::Display for Blocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(name(&self.dependency))
+    }
+}
+
+fn name(dependency: &Dependency) -> &str {
+    match dependency {
+        Dependency::Workload(name) | Dependency::Process(name) => name,
+    }
+}
+
+/// What the dependents of a function ask of it, each with one that asks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Asked {
+    pub busy: Option<FunctionId>,
+    pub starting: Option<FunctionId>,
+    pub used: Option<(Duration, FunctionId)>,
+}
+
+impl DependencyGraph {
+    /// Inserts a function or replaces what it depends on. False: nothing changed.
+    pub fn put(&mut self, id: &FunctionId, depends_on: &[Dependency]) -> bool {
+        let known = self.functions.get(id);
+        if known.is_some_and(|edges| edges.iter().map(|edge| &edge.dependency).eq(depends_on)) {
+            return false;
+        }
+        self.remove(id);
+        let edge = |dependency: &Dependency| Edge {
+            dependency: dependency.clone(),
+            workload: match dependency {
+                Dependency::Workload(name) => {
+                    Some(FunctionId { namespace: Arc::clone(&id.namespace), name: name.as_str().into() })
+                }
+                Dependency::Process(_) => None,
+            },
+        };
+        let edges: Vec<Edge> = depends_on.iter().map(edge).collect();
+        for workload in edges.iter().filter_map(|edge| edge.workload.as_ref()) {
+            self.dependents.entry(workload.clone()).or_default().insert(id.clone());
+        }
+        self.functions.insert(id.clone(), edges);
+        true
+    }
+
+    pub fn remove(&mut self, id: &FunctionId) {
+        for workload in self.functions.remove(id).into_iter().flatten().filter_map(|edge| edge.workload) {
+            if let btree_map::Entry::Occupied(mut dependents) = self.dependents.entry(workload) {
+                dependents.get_mut().remove(id);
+                if dependents.get().is_empty() {
+                    dependents.remove();
+                }
+            }
+        }
+    }
+
+    pub fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+        self.dependents.get(id).into_iter().flatten()
+    }
+
+    fn direct_dependencies<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+        let edges = self.functions.get(id).into_iter().flatten();
+        edges.filter_map(|edge| edge.workload.as_ref()).filter(|workload| self.functions.contains_key(*workload))
+    }
+
+    /// All functions that depend on `id`, directly or not, without itself.
+    pub fn dependents(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
+        // A workload that is not a function passes nothing on.
+        if self.functions.contains_key(id) { reachable(id, |id| self.direct_dependents(id)) } else { BTreeSet::new() }
+    }
+
+    /// All functions that `id` depends on, directly or not, without itself.
+    pub fn dependencies(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
+        reachable(id, |id| self.direct_dependencies(id))
+    }
+
+    /// What the dependents of `id` ask of it; `own`: what each asks by itself.
+    pub fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> Own) -> Asked {
+        let mut asked = Asked::default();
+        for dependent in self.dependents(id) {
+            let Own { busy, starting, since_used } = own(dependent);
+            asked.busy = asked.busy.or_else(|| busy.then(|| dependent.clone()));
+            asked.starting = asked.starting.or_else(|| starting.then(|| dependent.clone()));
+            if let Some(age) = since_used
+                && asked.used.as_ref().is_none_or(|(least, _)| age < *least)
+            {
+                asked.used = Some((age, dependent.clone()));
+            }
+        }
+        asked
+    }
+
+    /// The first dependency of `id` that is not ready.
+    ///
+    /// `is_ready` answers for functions; `other` for anything else, with `None` for what does not exist.
+    pub fn blocker(
+        &self,
+        id: &FunctionId,
+        is_ready: impl Fn(&FunctionId) -> bool,
+        other: impl Fn(&Dependency) -> Option<bool>,
+    ) -> Option<Blocker> {
+        self.functions.get(id)?.iter().find_map(|edge| {
+            let kind = match self.function(edge) {
+                Some(function) if is_ready(function) || self.is_circular(id, function) => return None,
+                Some(_) => BlockerKind::Function,
+                None => match other(&edge.dependency) {
+                    Some(true) => return None,
+                    Some(false) => BlockerKind::Other,
+                    None => BlockerKind::Unknown,
+                },
+            };
+            Some(Blocker { dependency: edge.dependency.clone(), kind })
+        })
+    }
+
+    /// What is wrong with the dependencies: cycles, and names that mean nothing.
+    pub fn problems(&self, other: impl Fn(&FunctionId, &Dependency) -> Option<bool>) -> Vec<(FunctionId, Problem)> {
+        let mut problems = Vec::new();
+        for cycle in self.cycles(self.functions.keys()) {
+            let problem = Problem::new("DependsOn", describe(&cycle));
+            problems.extend(cycle.into_iter().map(|id| (id.clone(), problem.clone())));
+        }
+        for (id, edges) in &self.functions {
+            let unknown =
+                edges.iter().filter(|edge| self.function(edge).is_none() && other(id, &edge.dependency).is_none());
+            problems.extend(unknown.map(|edge| (id.clone(), unknown_dependency(id, &edge.dependency))));
+        }
+        problems
+    }
+
+    /// Shortest cycles, such that each of `ids` that is on some cycle is on one of these. Each begins with one of
+    /// `ids` and does not repeat it.
+    pub fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
+        let mut named = BTreeSet::new();
+        let mut cycles = Vec::new();
+        for id in ids {
+            if !named.contains(id)
+                && let Some(cycle) = self.shortest_cycle(id)
+            {
+                named.extend(cycle.iter().copied());
+                cycles.push(cycle);
+            }
+        }
+        cycles
+    }
+
+    fn shortest_cycle<'a>(&'a self, start: &'a FunctionId) -> Option<Vec<&'a FunctionId>> {
+        let mut came_from: BTreeMap<&FunctionId, &FunctionId> = BTreeMap::new();
+        let mut queue = VecDeque::from([start]);
+        while let Some(at) = queue.pop_front() {
+            for to in self.direct_dependencies(at) {
+                if to == start {
+                    let mut cycle = vec![at];
+                    while let Some(before) = came_from.get(cycle.last().expect("starts with one")) {
+                        cycle.push(before);
+                    }
+                    cycle.reverse();
+                    return Some(cycle);
+                }
+                came_from.entry(to).or_insert_with(|| {
+                    queue.push_back(to);
+                    at
+                });
+            }
+        }
+        None
+    }
+
+    /// The function that is depended on, if it is one.
+    fn function<'a>(&self, edge: &'a Edge) -> Option<&'a FunctionId> {
+        edge.workload.as_ref().filter(|workload| self.functions.contains_key(*workload))
+    }
+
+    /// Whether `to`, on which `from` depends, depends on `from`.
+    fn is_circular(&self, from: &FunctionId, to: &FunctionId) -> bool {
+        to == from || self.dependents(from).contains(to)
+    }
+}
+
+pub fn describe(cycle: &[&FunctionId]) -> String {
+    let names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|id| &*id.name).collect();
+    format!("cycle {}; these functions do not wait for each other", names.join(" -> "))
+}
+
+fn unknown_dependency(function: &FunctionId, dependency: &Dependency) -> Problem {
+    let what = match dependency {
+        Dependency::Workload(name) => format!("no workload {name} in namespace {}", function.namespace),
+        Dependency::Process(name) => format!("no process {name} in the manifest"),
+    };
+    Problem::new("DependsOn", format!("{what}; the function does not start until there is one"))
+}
+
+fn reachable<'a, I: Iterator<Item = &'a FunctionId>>(
+    start: &FunctionId,
+    next: impl Fn(&FunctionId) -> I,
+) -> BTreeSet<&'a FunctionId> {
+    let mut reached = BTreeSet::new();
+    let mut todo: Vec<&FunctionId> = next(start).collect();
+    while let Some(id) = todo.pop() {
+        if id != start && reached.insert(id) {
+            todo.extend(next(id));
+        }
+    }
+    reached
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn id(name: &str) -> FunctionId {
+        FunctionId::new("default", name)
+    }
+
+    /// Functions of one namespace, as in `a: b processes:c; b:`.
+    fn graph(text: &str) -> DependencyGraph {
+        let dependency = |name: &str| match name.strip_prefix("processes:") {
+            Some(process) => Dependency::Process(process.to_owned()),
+            None => Dependency::Workload(name.to_owned()),
+        };
+        let mut graph = DependencyGraph::default();
+        for line in text.split(';') {
+            let (function, on) = line.split_once(':').expect("a colon");
+            graph.put(&id(function.trim()), &on.split_whitespace().map(dependency).collect::<Vec<_>>());
+        }
+        graph
+    }
+
+    /// All dependents of `a`.
+    #[track_caller]
+    fn check_dependents(text: &str, expected: &str) {
+        let graph = graph(text);
+        let names: Vec<&str> = graph.dependents(&id("a")).into_iter().map(|id| &*id.name).collect();
+        assert_eq!(names.join(" "), expected, "{text}");
+    }
+
+    #[test]
+    fn dependents_are_transitive() {
+        check_dependents("a:", "");
+        check_dependents("a:; b: a", "b");
+        check_dependents("a:; b: a; c: b; d: c", "b c d");
+        check_dependents("a:; b: a; c: a; d: b c; e:", "b c d");
+        check_dependents("a: b; b: a", "b");
+        check_dependents("a: a", "");
+        check_dependents("a: b; b: c; c: a; d: c", "b c d");
+        check_dependents("a:; b: processes:a", "");
+        check_dependents("b: a", "");
+        // The latest one of a name counts.
+        check_dependents("a:; b: a; c: b; b:", "");
+    }
+
+    /// What `a` waits for when only the functions and others named are ready.
+    #[track_caller]
+    fn check_blocker(text: &str, ready: &[&str], expected: Option<(&str, BlockerKind)>) {
+        let other = |dependency: &Dependency| match dependency {
+            Dependency::Workload(name) => (name == "mysql").then(|| ready.contains(&"mysql")),
+            Dependency::Process(name) => Some(ready.contains(&name.as_str())),
+        };
+        let blocker = graph(text).blocker(&id("a"), |id| ready.contains(&&*id.name), other);
+        let blocker = blocker.map(|blocker| (blocker.to_string(), blocker.kind));
+        assert_eq!(blocker, expected.map(|(name, kind)| (name.to_owned(), kind)), "{text}");
+    }
+
+    #[test]
+    fn first_dependency_that_is_not_ready_blocks() {
+        check_blocker("a:", &[], None);
+        check_blocker("a: b; b:", &[], Some(("b", BlockerKind::Function)));
+        check_blocker("a: b; b:", &["b"], None);
+        check_blocker("a: b c; b:; c:", &["b"], Some(("c", BlockerKind::Function)));
+        check_blocker("a: mysql", &[], Some(("mysql", BlockerKind::Other)));
+        check_blocker("a: mysql", &["mysql"], None);
+        check_blocker("a: processes:redis", &[], Some(("redis", BlockerKind::Other)));
+        check_blocker("a: processes:redis", &["redis"], None);
+        check_blocker("a: typo", &[], Some(("typo", BlockerKind::Unknown)));
+    }
+
+    #[test]
+    fn functions_in_a_cycle_do_not_wait_for_each_other() {
+        check_blocker("a: a", &[], None);
+        check_blocker("a: b; b: a", &[], None);
+        check_blocker("a: b; b: c; c: a", &[], None);
+        check_blocker("a: b d; b: a; d:", &[], Some(("d", BlockerKind::Function)));
+        // Outside the cycle it is waited for as usual.
+        check_blocker("a: b; b: c; c: b", &[], Some(("b", BlockerKind::Function)));
+    }
+
+    #[test]
+    fn same_name_in_another_namespace_is_another_function() {
+        let on = [Dependency::Workload("b".to_owned())];
+        let mut graph = DependencyGraph::default();
+        graph.put(&FunctionId::new("one", "a"), &on);
+        graph.put(&FunctionId::new("two", "b"), &[]);
+        let blocker = graph.blocker(&FunctionId::new("one", "a"), |_| true, |_| None);
+        assert_eq!(blocker, Some(Blocker { dependency: on[0].clone(), kind: BlockerKind::Unknown }));
+    }
+
+    #[track_caller]
+    fn check_problems(text: &str, expected: &[&str]) {
+        let known = |_: &FunctionId, dependency: &Dependency| (name(dependency) == "mysql").then_some(false);
+        let problems = graph(text).problems(known);
+        let problems: Vec<String> = problems.iter().map(|(id, problem)| format!("{} {problem}", id.name)).collect();
+        assert_eq!(problems, expected, "{text}");
+    }
+
+    #[test]
+    fn cycles_and_unknown_names_are_reported() {
+        check_problems("a: b mysql; b:", &[]);
+        check_problems("a: a", &["a DependsOn: cycle a -> a; these functions do not wait for each other"]);
+        check_problems(
+            "a: b; b: c; c: b",
+            &[
+                "b DependsOn: cycle b -> c -> b; these functions do not wait for each other",
+                "c DependsOn: cycle b -> c -> b; these functions do not wait for each other",
+            ],
+        );
+        check_problems(
+            "a: mysqll processes:redis",
+            &[
+                "a DependsOn: no workload mysqll in namespace default; the function does not start until there is one",
+                "a DependsOn: no process redis in the manifest; the function does not start until there is one",
+            ],
+        );
+    }
+
+    #[test]
+    fn dependents_ask_for_the_most_recent_use() {
+        let graph = graph("a:; b: a; c: b; d:");
+        let used = |id: &FunctionId| {
+            let secs = match &*id.name {
+                "b" => 9,
+                "c" => 5,
+                _ => 0,
+            };
+            Own { since_used: Some(Duration::from_secs(secs)), ..Own::default() }
+        };
+        let expected = Asked { used: Some((Duration::from_secs(5), id("c"))), ..Asked::default() };
+        assert_eq!(graph.asked(&id("a"), used), expected);
+        let own = |id: &FunctionId| Own { busy: &*id.name == "c", starting: &*id.name == "b", since_used: None };
+        let expected = Asked { busy: Some(id("c")), starting: Some(id("b")), used: None };
+        assert_eq!(graph.asked(&id("a"), own), expected);
+        assert_eq!(graph.asked(&id("d"), own), Asked::default());
+    }
+
+    proptest! {
+        /// Whatever the graph, letting each function start once it is not blocked starts them all.
+        #[test]
+        fn no_graph_deadlocks(edges in proptest::collection::vec(proptest::collection::vec(0..8_usize, 0..4), 8)) {
+            let ids: Vec<FunctionId> = (0..8).map(|i| id(&format!("f{i}"))).collect();
+            let mut graph = DependencyGraph::default();
+            for (id, to) in ids.iter().zip(&edges) {
+                let on: Vec<Dependency> = to.iter().map(|i| Dependency::Workload(format!("f{i}"))).collect();
+                graph.put(id, &on);
+            }
+            let mut ready = BTreeSet::new();
+            for id in ids.iter().cycle().take(64) {
+                if graph.blocker(id, |id| ready.contains(id), |_| None).is_none() {
+                    ready.insert(id.clone());
+                }
+            }
+            prop_assert_eq!(ready.len(), 8);
+            // And a function on a cycle is reported exactly when it can reach itself.
+            let reported: BTreeSet<FunctionId> = graph.problems(|_, _| None).into_iter().map(|(id, _)| id).collect();
+            for (id, to) in ids.iter().zip(&edges) {
+                let circular = to.iter().any(|to| ids[*to] == *id || graph.dependents(id).contains(&ids[*to]));
+                prop_assert_eq!(reported.contains(id), circular);
+            }
+        }
+    }
+}

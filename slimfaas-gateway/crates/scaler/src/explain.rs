@@ -1,0 +1,439 @@
+//! In which state a function is, and why, in words for people. Pure.
+//!
+//! Reasons come from the scaler's own last decision, never from counts: a wrong reason is worse than none. Times are
+//! ages, since the reader may live in another time zone. They are rounded, so that a text changes at most every ten
+//! seconds.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use slimfaas_model::freeze::{FrozenPods, MayFreeze};
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::FunctionSpec;
+
+use crate::decide::{Decision, Reason};
+use crate::demand::{DemandReason, DemandSummary};
+use crate::depends::{Blocker, BlockerKind};
+
+/// Shorter failures are part of many starts.
+const ATTENTION_AFTER: Duration = Duration::from_secs(10);
+
+/// Annotations of a function start with this; other problems are hints that need no action.
+const ANNOTATION: &str = "SlimFaas/";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FunctionState {
+    /// Somebody has to do something.
+    Attention,
+    Starting,
+    Awake,
+    Asleep,
+}
+
+impl FunctionState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Attention => "Attention",
+            Self::Starting => "Starting",
+            Self::Awake => "Awake",
+            Self::Asleep => "Asleep",
+        }
+    }
+}
+
+/// Times are milliseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    pub state: FunctionState,
+    /// One or two sentences.
+    pub text: String,
+    /// Begin of the state; `None`: before this gateway started.
+    pub since: Option<u64>,
+    /// When the function sleeps if nothing happens.
+    pub until: Option<u64>,
+}
+
+/// A function at one moment.
+#[derive(Clone, Debug)]
+pub struct Explained<'a> {
+    /// Milliseconds since 1970.
+    pub now: u64,
+    pub spec: &'a FunctionSpec,
+    pub problems: &'a [Problem],
+    pub image: Option<&'a str>,
+    pub replicas_requested: u32,
+    pub replicas_ready: u32,
+    /// The scaler's last one, and its age. `None`: this cluster does not scale, or the function is new.
+    pub decision: Option<(&'a Decision, Duration)>,
+    /// How long the replicas have been as they are: none, starting or ready.
+    pub unchanged_for: Option<Duration>,
+    /// Another client than a gateway has requested the present replicas.
+    pub scaled_by_others: bool,
+    /// Why the cluster refuses to scale it.
+    pub refused: Option<&'a str>,
+    pub failure: Option<Failure<'a>>,
+    /// What a start waits for.
+    pub start_step: Option<&'static str>,
+    pub last_call: Option<LastCall<'a>>,
+    /// `None`: its pods are never frozen.
+    pub frozen: Option<FrozenPods>,
+    pub in_flight: u32,
+    /// Requests that wait for a replica or a slot.
+    pub waiting: u32,
+    pub queue: QueueSummary,
+}
+
+/// Why a pod does not become ready, since the function was last ready.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure<'a> {
+    /// As in Kubernetes: `CrashLoopBackOff`.
+    pub reason: &'a str,
+    pub message: Option<&'a str>,
+    pub lasts: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct LastCall<'a> {
+    pub age: Duration,
+    /// Who called; `None`: not known, or from outside the cluster.
+    pub by: Option<&'a str>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueSummary {
+    /// Queued requests that are still to be delivered.
+    pub pending: u64,
+    pub dead: u64,
+    pub paused: bool,
+}
+
+pub fn explain(function: &Explained<'_>) -> Verdict {
+    let (state, text) = function.usual();
+    let (state, text) = match function.urgent() {
+        Some(urgent) => (FunctionState::Attention, urgent),
+        None => match function.to_do() {
+            // What the function does is still of interest.
+            Some(to_do) => (FunctionState::Attention, format!("{to_do} {text}")),
+            None => (state, text),
+        },
+    };
+    let failure = function.failure.filter(|_| state == FunctionState::Attention);
+    let since = failure.map(|failure| failure.lasts).or(function.unchanged_for);
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Verdict {
+        state,
+        text,
+        since: since.map(|age| function.now.saturating_sub(millis(age))),
+        until: function.sleeps_in().map(|left| function.now.saturating_add(millis(left))),
+    }
+}
+
+impl Explained<'_> {
+    /// Why the function cannot have the replicas that it needs.
+    fn urgent(&self) -> Option<String> {
+        if let Some(Reason::BlockedByDependency(blocker @ Blocker { kind: BlockerKind::Unknown, .. })) = self.reason() {
+            let text =
+                format!("Cannot start: it depends on {blocker}, which does not exist. Check SlimFaas/DependsOn.");
+            return Some(text + &self.and_waiting());
+        }
+        if let Some(failure) = self.failure.filter(|failure| failure.lasts >= ATTENTION_AFTER) {
+            let since = span(failure.lasts);
+            let begin = match self.replicas_ready {
+                0 => format!("Cannot start for {since}"),
+                ready => format!("Only {ready} of {} replicas ready for {since}", self.replicas_requested),
+            };
+            return Some(format!("{begin}: {}{}", failure.describe(self.image), self.and_waiting()));
+        }
+        let refused = self.refused?;
+        Some(format!("Cannot be scaled: {}{}", sentence(refused), self.and_waiting()))
+    }
+
+    /// What else somebody has to do.
+    fn to_do(&self) -> Option<String> {
+        if self.queue.dead > 0 {
+            let (count, s) = (self.queue.dead, plural(self.queue.dead));
+            return Some(format!("{count} dead letter{s}: replay or delete."));
+        }
+        let problem = self.problems.iter().find(|problem| problem.key.starts_with(ANNOTATION))?;
+        Some(format!("Check {}: {}", problem.key, sentence(&problem.message)))
+    }
+
+    fn usual(&self) -> (FunctionState, String) {
+        if let Some(text) = self.starting() {
+            return (FunctionState::Starting, text);
+        }
+        let frozen = self.frozen.as_ref().map_or(0, |pods| pods.frozen);
+        if self.replicas_ready > 0 && frozen >= self.replicas_ready {
+            (FunctionState::Asleep, self.frozen_text())
+        } else if self.replicas_ready > 0 {
+            (FunctionState::Awake, self.awake())
+        } else {
+            (FunctionState::Asleep, self.asleep())
+        }
+    }
+
+    fn reason(&self) -> Option<&Reason> {
+        self.decision.map(|(decision, _)| &decision.reason)
+    }
+
+    fn starting(&self) -> Option<String> {
+        let (requested, ready) = (self.replicas_requested, self.replicas_ready);
+        let wanted = self.decision.map_or(requested, |(decision, _)| decision.replicas);
+        match self.reason() {
+            Some(Reason::BlockedByDependency(blocker)) => {
+                return Some(format!("Waits for {blocker}, which is not ready.{}", self.and_waiting()));
+            }
+            Some(Reason::Unschedulable) => {
+                return Some(format!("Waits for a node with room for a new pod.{}", self.and_waiting()));
+            }
+            _ => {}
+        }
+        let because = || match self.reason() {
+            Some(reason) => format!(" because {}", because(reason, self.spec)),
+            None => String::new(),
+        };
+        if wanted > requested {
+            return Some(match requested {
+                0 => format!("About to start{}.", because()),
+                _ => format!("About to get {wanted} replicas instead of {requested}{}.", because()),
+            });
+        }
+        if ready >= requested {
+            return None;
+        }
+        if ready > 0 {
+            return Some(format!("{ready} of {requested} replicas are ready, the others start."));
+        }
+        let since = self.unchanged_for.map_or(String::new(), |since| format!(" for {}", span(since)));
+        let step = self.start_step.map_or(String::new(), |step| format!(": {step}"));
+        Some(format!("Starting{since}{}{step}.", because()))
+    }
+
+    fn awake(&self) -> String {
+        if self.in_flight > 0 {
+            let waiting = match self.waiting {
+                0 => String::new(),
+                waiting => format!(", {waiting} more wait for a slot"),
+            };
+            return format!("Busy: {} in flight{waiting}.", requests(self.in_flight.into()));
+        }
+        let Some((decision, age)) = self.decision else { return "Up. This gateway does not scale it.".to_owned() };
+        if decision.may_freeze == MayFreeze::Yes {
+            return "Not in use. Its pods are frozen as soon as they are quiet.".to_owned();
+        }
+        if decision.replicas < self.replicas_ready && decision.needed_for.is_none() {
+            return "Not needed any more; stops as soon as all gateways agree.".to_owned();
+        }
+        if let Reason::Autoscaler(autoscaler) = &decision.reason {
+            return format!("Up for as long as {autoscaler} wants.");
+        }
+        if decision.reason == Reason::Triggers && decision.needed_for.is_none() {
+            return "Up because of its triggers (SlimFaas/Scale).".to_owned();
+        }
+        let Some(sleeps_in) = self.sleeps_in() else {
+            let min = self.spec.replicas_min;
+            return format!("Always up: SlimFaas/ReplicasMin is {min}.{}", self.not_frozen());
+        };
+        let mut text = match &decision.reason {
+            // A later call replaces the reason, since it would be the next one's.
+            _ if self.last_call.is_some_and(|call| call.age <= age) => self.called(),
+            Reason::WaitingRequests | Reason::Busy | Reason::Call => self.called(),
+            Reason::Schedule => "Up because its schedule woke it.".to_owned(),
+            Reason::DependentWaiting(function) => return format!("Up because {function} depends on it and is in use."),
+            Reason::DependentCalled(function) => format!("Up because {function} depends on it and was called."),
+            Reason::AnyCalled => "Up because some function was called, and it wakes with any.".to_owned(),
+            Reason::NeverCalled => "Up because it has not been called yet.".to_owned(),
+            Reason::ExpectedCall => "Up because a request usually comes at this time.".to_owned(),
+            Reason::FoundRunning => "Was up when this gateway started; no request since then.".to_owned(),
+            reason => format!("Up: {}.", because(reason, self.spec)),
+        };
+        let end = match self.spec.replicas_min {
+            0 => "Sleeps".to_owned(),
+            min => format!("Goes back to {min} replica{}", plural(min.into())),
+        };
+        // Writing to a string cannot fail.
+        write!(text, " {end} in {} unless called.{}", span(sleeps_in), self.not_frozen()).ok();
+        text
+    }
+
+    fn frozen_text(&self) -> String {
+        let begin = "Frozen with its memory. Answers the next request within milliseconds.";
+        match self.decision.and_then(|(decision, age)| Some(decision.frozen_for?.saturating_sub(age))) {
+            Some(left) => format!("{begin} Stops in {} unless called.", span(left)),
+            None => begin.to_owned(),
+        }
+    }
+
+    /// Why its pods will not be frozen though its owner wants it.
+    fn not_frozen(&self) -> String {
+        let Some(pods) = &self.frozen else { return String::new() };
+        let silence = (pods.unreported > 0).then_some("no node agent reports that it can freeze them");
+        match pods.obstacle.as_deref().or(silence) {
+            Some(obstacle) => format!(" Its pods are not frozen when idle: {}", sentence(obstacle)),
+            None => String::new(),
+        }
+    }
+
+    fn called(&self) -> String {
+        match self.last_call {
+            Some(LastCall { age, by: Some(caller) }) => format!("Last request {} ago, by {caller}.", span(age)),
+            Some(LastCall { age, by: None }) => format!("Last request {} ago.", span(age)),
+            None => "Was called.".to_owned(),
+        }
+    }
+
+    fn asleep(&self) -> String {
+        let begin = match (self.unchanged_for.map(span), self.decision) {
+            (Some(since), _) if self.scaled_by_others => format!("Stopped by another client {since} ago."),
+            (Some(since), Some((decision, _))) if self.last_call.is_some() => {
+                format!("Asleep for {since}, after {} without a request.", exactly(decision.idle_timeout))
+            }
+            (Some(since), _) => format!("Asleep for {since}."),
+            (None, _) => "Asleep.".to_owned(),
+        };
+        if self.queue.paused && self.queue.pending > 0 {
+            return format!("{begin} {} wait: the queue is paused.", stored(self.queue.pending));
+        }
+        format!("{begin} Wakes on the next request.")
+    }
+
+    /// Time until the function sleeps unless it is called; `None`: it sleeps, or never does.
+    fn sleeps_in(&self) -> Option<Duration> {
+        let (decision, age) = self.decision?;
+        if self.replicas_requested <= self.spec.replicas_min {
+            return None;
+        }
+        let needed_for = decision.needed_for?;
+        // Calls to a function that is up cause no decision, and prolong the last one.
+        let since_call = if self.in_flight > 0 { Some(Duration::ZERO) } else { self.last_call.map(|call| call.age) };
+        let by_call = since_call.and_then(|since| decision.idle_timeout.checked_sub(since));
+        Some(needed_for.saturating_sub(age).max(by_call.unwrap_or_default()))
+    }
+
+    /// ` 4 requests wait.`
+    fn and_waiting(&self) -> String {
+        let waiting = u64::from(self.waiting) + if self.queue.paused { 0 } else { self.queue.pending };
+        match waiting {
+            0 => String::new(),
+            1 => " 1 request waits.".to_owned(),
+            waiting => format!(" {waiting} requests wait."),
+        }
+    }
+}
+
+impl Failure<'_> {
+    /// What is wrong, and what to check; ends with a full stop.
+    pub fn describe(&self, image: Option<&str>) -> String {
+        let message = self.message.unwrap_or_default();
+        let image = image.unwrap_or("of the container");
+        match self.reason {
+            "ErrImagePull" | "ImagePullBackOff" if message.contains("not found") => format!("image {image} not found."),
+            "ErrImagePull" | "ImagePullBackOff" => {
+                format!("image {image} cannot be pulled. Check its name and the pull secret.")
+            }
+            "InvalidImageName" => format!("image {image} has an invalid name."),
+            "CrashLoopBackOff" if message.is_empty() => "its process keeps ending. See its log.".to_owned(),
+            "CrashLoopBackOff" => sentence(message),
+            "Unschedulable" if message.is_empty() => "no node has room for it.".to_owned(),
+            "Unschedulable" => format!("no node has room for it: {}", sentence(message)),
+            reason if message.is_empty() => sentence(reason),
+            reason => format!("{reason}: {}", sentence(message)),
+        }
+    }
+}
+
+/// Why the scaler wanted these replicas, after "because".
+pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
+    match reason {
+        Reason::WaitingRequests => "a request waits for it".to_owned(),
+        Reason::Busy => "it has requests in flight".to_owned(),
+        Reason::Call => "it was called".to_owned(),
+        Reason::Schedule => "its schedule wakes it".to_owned(),
+        Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),
+        Reason::DependentCalled(function) => format!("{function} depends on it and was called"),
+        Reason::AnyCalled => "it wakes with any function".to_owned(),
+        Reason::NeverCalled => "it has not been called yet".to_owned(),
+        Reason::FoundRunning => "it was up when this gateway started".to_owned(),
+        Reason::Idle => "it is not in use".to_owned(),
+        Reason::ReplicasMin => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
+        Reason::Frozen => "it is not in use and is frozen".to_owned(),
+        Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),
+        Reason::Unschedulable => "no node has room for another pod".to_owned(),
+        Reason::Demand(demand) => demanded(demand),
+        Reason::Autoscaler(autoscaler) => format!("{autoscaler} sets its replicas"),
+        Reason::Triggers => "its triggers ask for it".to_owned(),
+        Reason::ExpectedCall => "a request usually comes at this time".to_owned(),
+    }
+}
+
+/// Why the demand rule wants the replicas that it wants, after "because" and by itself.
+pub fn demanded(demand: &DemandSummary) -> String {
+    let DemandSummary { reason, calls_per_minute, call_millis, slots_per_replica } = *demand;
+    let rate = if calls_per_minute >= 60 {
+        format!("{} requests/s", calls_per_minute / 60)
+    } else {
+        format!("{calls_per_minute} requests/min")
+    };
+    let duration = match call_millis {
+        0..1000 => format!("{call_millis} ms"),
+        1000..10_000 => format!("{}.{} s", call_millis / 1000, call_millis / 100 % 10),
+        _ => format!("{} s", call_millis / 1000),
+    };
+    let load = format!("it gets {rate} of {duration}, and a replica serves {slots_per_replica} at once");
+    match reason {
+        DemandReason::Load => load,
+        DemandReason::Waiting => format!("{load}; more, because requests wait"),
+        DemandReason::Starting => format!("{load}; not more, because enough are starting"),
+        DemandReason::Hold => format!("{load}; it needed more in the last minutes"),
+        DemandReason::Bounds => format!("{load}; within the limits of its annotations"),
+    }
+}
+
+/// An age or a remaining time, rounded down: `40 s`, `11 min`, `3 h`, `5 days`.
+pub fn span(time: Duration) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    match time.as_secs() {
+        0..10 => "a few seconds".to_owned(),
+        secs @ 10..MINUTE => format!("{} s", secs / 10 * 10),
+        secs @ MINUTE..HOUR => format!("{} min", secs / MINUTE),
+        secs if secs < 48 * HOUR => format!("{} h", secs / HOUR),
+        secs => format!("{} days", secs / (24 * HOUR)),
+    }
+}
+
+/// A configured time: `90 s`, `5 min`, `2 h`.
+pub fn exactly(time: Duration) -> String {
+    match time.as_secs() {
+        secs if secs > 0 && secs % 3600 == 0 => format!("{} h", secs / 3600),
+        secs if secs > 0 && secs % 60 == 0 => format!("{} min", secs / 60),
+        secs => format!("{secs} s"),
+    }
+}
+
+fn requests(count: u64) -> String {
+    format!("{count} request{}", plural(count))
+}
+
+fn stored(count: u64) -> String {
+    format!("{count} queued request{}", plural(count))
+}
+
+fn plural(count: u64) -> &'static str {
+    if count == 1 { "" } else { "s" }
+}
+
+/// With a capital letter at the beginning.
+pub fn capitalized(text: &str) -> String {
+    let mut rest = text.chars();
+    rest.next().map_or(String::new(), |first| first.to_uppercase().chain(rest).collect())
+}
+
+/// Ends with a full stop.
+fn sentence(text: &str) -> String {
+    let text = text.trim_end_matches(['.', '\n', ' ']);
+    format!("{text}.")
+}
+
+#[cfg(test)]
+mod tests;

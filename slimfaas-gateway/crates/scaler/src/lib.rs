@@ -1,0 +1,456 @@
+//! Brings each function to the replicas that `decide` wants.
+//!
+//! The worker sleeps until a decision may have changed: the table changes, a call needs a function that sleeps, or a
+//! deadline passes. There is no period, and a pass costs time in proportion to the functions concerned.
+
+mod authority;
+pub mod decide;
+pub mod demand;
+pub mod depends;
+pub mod explain;
+pub mod forecast;
+mod plan;
+pub mod schedule;
+pub mod scraper;
+mod tracker;
+pub mod triggers;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::ops::ControlFlow;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+pub use authority::Authority;
+use chrono::{DateTime, Utc};
+use parking_lot::Mutex;
+pub use plan::dependency_problems;
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_table::Table;
+use slimfaas_table::cluster::{Cluster, ScaleError, Scaling};
+use slimfaas_table::view::Function;
+use slimfaas_table::wake::Wake;
+use tokio::sync::Notify;
+use tokio::task::{self, JoinError, JoinSet};
+use tracing::{debug, error, info, warn};
+
+use crate::decide::{Decision, Reason};
+use crate::depends::{Blocker, BlockerKind};
+use crate::plan::{Moment, Plan};
+
+/// Retry interval after a refused scaling; doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// Least time between two passes when the one before had nothing to do, so that a burst of calls costs one pass. The
+/// first call after a quiet millisecond never waits.
+const PASS_SPACING: Duration = Duration::from_millis(1);
+
+/// Time for the cluster to report a dependency before its absence is logged as a warning.
+const UNKNOWN_GRACE: Duration = Duration::from_secs(5);
+
+/// Receives what the scaler does; called on its thread, so it must be quick.
+pub trait ScaleObserver: Send + Sync + 'static {
+    /// The cluster has accepted a new count.
+    fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason);
+
+    /// The cluster refused; the scaler tries again later.
+    fn refused(&self, _function: &FunctionId, _error: &ScaleError) {}
+
+    /// A pass decided for so many functions, in this time.
+    fn passed(&self, _functions: usize, _took: Duration) {}
+
+    /// The latest decisions: of each pass, also on gateways that do not scale. `leads`: this gateway scales.
+    fn explained(&self, _decisions: &[(Arc<Function>, Decision)], _leads: bool) {}
+}
+
+/// Notifies the scaler that functions are needed. Cheap to clone and to call.
+#[derive(Clone, Default)]
+pub struct WakeHandle(Arc<Inbox>);
+
+#[derive(Default)]
+struct Inbox {
+    notify: Notify,
+    /// Each function once, as `Live::is_announced` says.
+    called: Mutex<Vec<FunctionId>>,
+    dependencies_changed: AtomicBool,
+}
+
+impl Wake for WakeHandle {
+    fn called(&self, function: &Function, at: Tick) {
+        self.note_call(function, at);
+    }
+
+    fn wake(&self, function: &Function, at: Tick) {
+        self.note_call_and_wake(function, at);
+    }
+}
+
+impl WakeHandle {
+    /// Has the scaler check functions again that wait for a dependency.
+    pub fn dependencies_changed(&self) {
+        self.0.dependencies_changed.store(true, Ordering::SeqCst);
+        self.0.notify.notify_one();
+    }
+
+    /// Records a call, and notifies the scaler if it wakes something: this function, or another one through `DependsOn`
+    /// or by waking with any. For every call, also those to functions that are up.
+    pub fn note_call(&self, function: &Function, tick: Tick) {
+        function.live.note_call(tick);
+        if function.live.take_call_awaited() {
+            self.notify(function);
+        }
+    }
+
+    /// Records a call and has the scaler decide for the function in any case.
+    pub fn note_call_and_wake(&self, function: &Function, tick: Tick) {
+        function.live.note_call(tick);
+        self.notify(function);
+    }
+
+    /// Has the scaler decide for the function, whose counters have changed.
+    pub fn notify(&self, function: &Function) {
+        // The scaler clears the flag before it reads the counters, so it sees this call either way.
+        if !function.live.is_announced.swap(true, Ordering::SeqCst) {
+            self.0.called.lock().push(function.id.clone());
+            self.0.notify.notify_one();
+        }
+    }
+}
+
+/// The worker; `run` it once.
+pub struct Scaler {
+    table: Arc<Table>,
+    /// Of the last change of the table that the plan knows.
+    generation: u64,
+    cluster: Arc<dyn Cluster>,
+    observer: Arc<dyn ScaleObserver>,
+    wake: WakeHandle,
+    authority: Authority,
+    wall_clock: Box<dyn Fn() -> DateTime<Utc> + Send + Sync>,
+    plan: Plan,
+    attempts: BTreeMap<FunctionId, ScaleAttempt>,
+    blocked: BTreeMap<FunctionId, Blocked>,
+}
+
+/// A scale request to the cluster.
+struct ScaleAttempt {
+    to: u32,
+    state: AttemptState,
+}
+
+enum AttemptState {
+    /// Not answered yet; refused this many times before.
+    Running(task::Id, u32),
+    /// Refused this many times in a row; no further request before the instant.
+    Refused(u32, Instant),
+    /// Accepted; not repeated before the instant, whatever the table shows.
+    Accepted(Instant),
+}
+
+struct Blocked {
+    by: Blocker,
+    since: Instant,
+    warned: bool,
+}
+
+/// What follows from a decision.
+enum Step {
+    /// Nothing, or nothing before the instant.
+    Wait(Option<Instant>),
+    Start {
+        failures: u32,
+    },
+}
+
+/// The end of a scale request.
+struct Scaled {
+    function: FunctionId,
+    from: u32,
+    to: u32,
+    reason: Reason,
+    result: Result<(), ScaleError>,
+}
+
+impl Scaler {
+    /// `awake_when_never_called`: a function that was never called counts as called when it is first seen.
+    pub fn new(
+        table: Arc<Table>,
+        cluster: Arc<dyn Cluster>,
+        observer: Arc<dyn ScaleObserver>,
+        authority: Authority,
+        wake: WakeHandle,
+        awake_when_never_called: bool,
+    ) -> Self {
+        Self {
+            table,
+            generation: 0,
+            cluster,
+            observer,
+            wake,
+            authority,
+            wall_clock: Box::new(clock::utc),
+            plan: Plan::new(awake_when_never_called),
+            attempts: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+        }
+    }
+
+    pub fn wake_handle(&self) -> WakeHandle {
+        self.wake.clone()
+    }
+
+    /// Scales until `stop` resolves; requests that the cluster has not answered by then are dropped.
+    pub async fn run(mut self, stop: impl Future<Output = ()>) {
+        let mut stop = pin!(stop);
+        let mut changes = self.table.changes();
+        let wake = self.wake.clone();
+        let mut authority = self.authority.clone();
+        let mut scaling: JoinSet<Scaled> = JoinSet::new();
+        loop {
+            // Before the table is read, so that a change in between causes one more pass.
+            changes.mark_unchanged();
+            let began = clock::now();
+            let started = self.pass(&mut scaling);
+            // In this order: stopping first; then what frees a function before what asks for one.
+            tokio::select! {
+                biased;
+                () = &mut stop => return,
+                Some(scaled) = scaling.join_next_with_id(), if !scaling.is_empty() => {
+                    if self.settle(scaled).is_break() {
+                        info!("this cluster does not scale; functions keep their replicas");
+                        return stop.await;
+                    }
+                    continue;
+                }
+                _ = changes.changed() => {}
+                () = wake.0.notify.notified() => {}
+                () = authority.changed() => self.plan.recheck_all(),
+                () = clock::until(self.plan.next_deadline()) => continue,
+            }
+            if started == 0 && clock::now() < began + PASS_SPACING {
+                tokio::time::sleep_until(began + PASS_SPACING).await;
+            }
+        }
+    }
+
+    /// Decides for every function whose decision may have changed, and starts the scale requests that follow; returns
+    /// their number.
+    fn pass(&mut self, scaling: &mut JoinSet<Scaled>) -> usize {
+        let mut started = 0;
+        loop {
+            let now = clock::now();
+            self.follow_table(Tick::of(now));
+            self.take_calls();
+            let decisions = self.plan.decide(Moment { at: now, utc: (self.wall_clock)() }, &*self.cluster);
+            for (function, decision) in &decisions {
+                if let Some((wanted, _)) = decision.demand {
+                    function.live.wanted.store(wanted, Ordering::Relaxed);
+                }
+                function.live.freezing.allow(decision.may_freeze);
+                let next = decision.next.and_then(|after| now.checked_add(after));
+                self.note_block(&function.id, decision, now);
+                let retry = match self.pursue(&function.id, function.replicas_requested, decision, now) {
+                    Step::Wait(until) => until,
+                    Step::Start { failures } => {
+                        self.start(function, decision, failures, scaling);
+                        started += 1;
+                        None
+                    }
+                };
+                self.plan.set_deadline(&function.id, [next, retry].into_iter().flatten().min());
+            }
+            self.observer.explained(&decisions, self.authority.leads());
+            self.observer.passed(decisions.len(), clock::now().duration_since(now));
+            if !self.plan.await_calls(&decisions) {
+                return started;
+            }
+        }
+    }
+
+    fn follow_table(&mut self, now: Tick) {
+        let changed = self.table.changed_since(&mut self.generation);
+        let view = self.table.view();
+        let changed = changed.unwrap_or_else(|| {
+            let present = view.iter().map(|function| function.id.clone());
+            present.chain(self.plan.ids().cloned()).collect()
+        });
+        let mut new_dependencies = Vec::new();
+        for id in changed {
+            match view.function(&id) {
+                Some(function) => {
+                    if self.plan.put(function, now) {
+                        new_dependencies.push(id);
+                    }
+                }
+                None => {
+                    self.plan.remove(&id);
+                    self.blocked.remove(&id);
+                    if self.attempts.get(&id).is_some_and(|attempt| !attempt.is_running()) {
+                        self.attempts.remove(&id);
+                    }
+                }
+            }
+        }
+        for cycle in self.plan.cycles(new_dependencies.iter()) {
+            warn!("dependencies go in a {cycle}");
+        }
+    }
+
+    fn take_calls(&mut self) {
+        if self.wake.0.dependencies_changed.swap(false, Ordering::SeqCst) {
+            self.blocked.keys().for_each(|id| self.plan.recheck(id));
+        }
+        let called = std::mem::take(&mut *self.wake.0.called.lock());
+        let view = self.table.view();
+        for function in called.iter().filter_map(|id| view.function(id)) {
+            function.live.is_announced.swap(false, Ordering::SeqCst);
+            self.plan.called(&function.id);
+        }
+    }
+
+    fn pursue(&mut self, function: &FunctionId, from: u32, decision: &Decision, now: Instant) -> Step {
+        let attempt = self.attempts.get(function);
+        if decision.replicas == from {
+            // A refused request is no longer wanted, so it must not delay the next one.
+            if attempt.is_some_and(|attempt| attempt.is_over(now)) {
+                self.attempts.remove(function);
+            }
+            return Step::Wait(None);
+        }
+        if !self.authority.allows(from, decision) {
+            return Step::Wait(None);
+        }
+        match attempt.map(|attempt| (&attempt.state, attempt.to)) {
+            Some((AttemptState::Running(..), _)) => Step::Wait(None),
+            Some((AttemptState::Refused(_, until), _)) if now < *until => Step::Wait(Some(*until)),
+            Some((AttemptState::Accepted(until), to)) if to == decision.replicas && now < *until => {
+                Step::Wait(Some(*until))
+            }
+            Some((AttemptState::Refused(failures, _), _)) => Step::Start { failures: *failures },
+            Some((AttemptState::Accepted(_), _)) | None => Step::Start { failures: 0 },
+        }
+    }
+
+    fn start(&mut self, function: &Function, decision: &Decision, failures: u32, scaling: &mut JoinSet<Scaled>) {
+        let (from, to, reason) = (function.replicas_requested, decision.replicas, decision.reason.clone());
+        let because = explain::because(&reason, &function.spec);
+        let function = &function.id;
+        debug!(%function, from, to, %reason, "scaling");
+        let cluster = Arc::clone(&self.cluster);
+        let asked = Scaling { function: function.clone(), from, to, reason: because };
+        let task = scaling.spawn(async move {
+            let result = cluster.scale(&asked).await;
+            Scaled { function: asked.function, from, to, reason, result }
+        });
+        self.attempts.insert(function.clone(), ScaleAttempt { to, state: AttemptState::Running(task.id(), failures) });
+    }
+
+    /// Records the end of a scale request. Break: the cluster never scales.
+    fn settle(&mut self, ended: Result<(task::Id, Scaled), JoinError>) -> ControlFlow<()> {
+        let scaled = match ended {
+            Ok((_, scaled)) => scaled,
+            Err(panicked) => {
+                self.settle_panicked(&panicked);
+                return ControlFlow::Continue(());
+            }
+        };
+        let Scaled { function, from, to, reason, result } = scaled;
+        self.plan.recheck(&function);
+        match result {
+            Ok(()) => {
+                info!(%function, from, to, %reason, "scaled");
+                self.observer.decided(&function, from, to, &reason);
+                self.set_attempt(&function, to, AttemptState::Accepted(clock::now() + BACKOFF_MIN));
+            }
+            Err(refusal @ ScaleError::Unsupported) => {
+                self.observer.refused(&function, &refusal);
+                return ControlFlow::Break(());
+            }
+            Err(ScaleError::Outdated) => {
+                debug!(%function, from, to, "replicas were changed meanwhile; not scaled");
+                // Repeated only if the table does not show the change by then.
+                self.set_attempt(&function, to, AttemptState::Accepted(clock::now() + BACKOFF_MIN));
+            }
+            Err(refusal) => {
+                self.observer.refused(&function, &refusal);
+                let retry_in = self.back_off(&function, to);
+                warn!(
+                    %function, from, to, %reason, error = %refusal, retry_in_secs = retry_in.as_secs(),
+                    "failed to scale; check that the workload exists and that the gateway may change its scale"
+                );
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn settle_panicked(&mut self, panicked: &JoinError) {
+        let ran = |attempt: &ScaleAttempt| matches!(attempt.state, AttemptState::Running(id, _) if id == panicked.id());
+        let found = self.attempts.iter().find(|(_, attempt)| ran(attempt));
+        let Some((function, to)) = found.map(|(function, attempt)| (function.clone(), attempt.to)) else { return };
+        self.plan.recheck(&function);
+        let retry_in = self.back_off(&function, to);
+        error!(%function, to, error = %panicked, retry_in_secs = retry_in.as_secs(), "scaling panicked; please report it");
+    }
+
+    fn back_off(&mut self, function: &FunctionId, to: u32) -> Duration {
+        let failures = match self.attempts.get(function).map(|attempt| &attempt.state) {
+            Some(AttemptState::Running(_, failures) | AttemptState::Refused(failures, _)) => *failures,
+            Some(AttemptState::Accepted(_)) | None => 0,
+        };
+        let wait = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX);
+        self.set_attempt(function, to, AttemptState::Refused(failures.saturating_add(1), clock::now() + wait));
+        wait
+    }
+
+    fn set_attempt(&mut self, function: &FunctionId, to: u32, state: AttemptState) {
+        if self.plan.contains(function) {
+            self.attempts.insert(function.clone(), ScaleAttempt { to, state });
+        } else {
+            self.attempts.remove(function);
+        }
+    }
+
+    /// Logs the beginning of a block, and a dependency that turns out not to exist.
+    fn note_block(&mut self, function: &FunctionId, decision: &Decision, now: Instant) {
+        let Reason::BlockedByDependency(by) = &decision.reason else {
+            if !self.blocked.is_empty() {
+                self.blocked.remove(function);
+            }
+            return;
+        };
+        match self.blocked.get_mut(function) {
+            Some(blocked) if blocked.by == *by => {
+                let overdue = by.kind == BlockerKind::Unknown && now >= blocked.since + UNKNOWN_GRACE;
+                if overdue && !blocked.warned {
+                    blocked.warned = true;
+                    warn!(%function, dependency = %by, "not started: it depends on a workload that does not exist; check the name");
+                }
+            }
+            _ => {
+                info!(%function, dependency = %by, "not started yet: waiting for a dependency to be ready");
+                self.blocked.insert(function.clone(), Blocked { by: by.clone(), since: now, warned: false });
+            }
+        }
+    }
+}
+
+impl ScaleAttempt {
+    fn is_running(&self) -> bool {
+        matches!(self.state, AttemptState::Running(..))
+    }
+
+    fn is_over(&self, now: Instant) -> bool {
+        match self.state {
+            AttemptState::Running(..) => false,
+            AttemptState::Refused(..) => true,
+            AttemptState::Accepted(until) => until <= now,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,186 @@
+//! Reads the metrics that the triggers of `SlimFaas/Scale` name, and evaluates them. Only the leader does; its scaler acts
+//! on the result.
+
+mod fetch;
+mod memory;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use http::Uri;
+use slimfaas_model::address::Address;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::{FunctionSpec, PodMetrics, ScaleSpec};
+use slimfaas_model::trigger::TriggerResult;
+use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::workers;
+use slimfaas_table::Table;
+use slimfaas_table::view::Function;
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::scraper::fetch::MetricsClient;
+use crate::scraper::memory::TriggerMemory;
+use crate::{Authority, WakeHandle};
+
+const FOREIGN_SOURCE: &str = "only functions in the gateway's own namespace may have sources";
+
+/// Requests for metrics at a time, of all functions.
+const AT_ONCE: usize = 8;
+
+/// Follows the triggers of all functions; `run` it once.
+pub struct Scraper {
+    table: Arc<Table>,
+    authority: Authority,
+    wake: WakeHandle,
+    /// The gateway's own namespace. Others may belong to people who must not make it call what they cannot reach.
+    namespace: Arc<str>,
+    /// For functions whose annotation names no interval.
+    interval: Duration,
+    /// Made for the first trigger: it reads the machine's certificates.
+    client: LazyLock<MetricsClient>,
+    requests: Semaphore,
+}
+
+impl Scraper {
+    pub fn new(
+        table: Arc<Table>,
+        authority: Authority,
+        wake: WakeHandle,
+        namespace: Arc<str>,
+        interval: Duration,
+    ) -> Self {
+        let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(AT_ONCE));
+        Self { table, authority, wake, namespace, interval, client, requests }
+    }
+
+    /// Evaluates triggers until `stop` resolves, while this gateway leads.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let mut stop = pin!(stop);
+        let (mut authority, mut changes) = (self.authority.clone(), self.table.changes());
+        let scraper = Arc::new(self);
+        let mut tasks: JoinSet<FunctionId> = JoinSet::new();
+        let mut followed: BTreeMap<FunctionId, AbortHandle> = BTreeMap::new();
+        let mut generation = 0;
+        loop {
+            changes.mark_unchanged();
+            if authority.leads() {
+                let changed = scraper.table.changed_since(&mut generation);
+                let view = scraper.table.view();
+                let changed = changed.unwrap_or_else(|| view.iter().map(|function| function.id.clone()).collect());
+                for id in
+                    changed.iter().filter(|id| view.function(id).is_some_and(|function| function.spec.has_triggers()))
+                {
+                    followed.entry(id.clone()).or_insert_with(|| tasks.spawn(Arc::clone(&scraper).follow(id.clone())));
+                }
+            } else if !followed.is_empty() {
+                tasks.shutdown().await;
+                let view = scraper.table.view();
+                for function in std::mem::take(&mut followed).keys().filter_map(|id| view.function(id)) {
+                    *function.live.triggers.lock() = Arc::default();
+                }
+                generation = 0;
+            }
+            tokio::select! {
+                biased; // stopping first
+                () = &mut stop => return,
+                () = authority.changed() => {}
+                Some(ended) = tasks.join_next() => {
+                    if let Some(id) = workers::unless_panicked(ended) {
+                        followed.remove(&id);
+                        // Its triggers may have come back in between.
+                        generation = 0;
+                    }
+                }
+                _ = changes.changed() => {}
+            }
+        }
+    }
+
+    /// Evaluates one function's triggers for as long as it has some.
+    async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
+        let mut known: Option<(Arc<FunctionSpec>, TriggerMemory)> = None;
+        loop {
+            let changed_function = self.table.view().function(&id).cloned();
+            let Some(function) = changed_function.filter(|function| function.spec.has_triggers()) else { return id };
+            let Some(scale) = &function.spec.scale else { return id };
+            let changed = function.live.changed();
+            let mut changed = pin!(changed);
+            changed.as_mut().enable();
+            let interval = scale.scrape_interval.unwrap_or(self.interval);
+            if known.as_ref().is_none_or(|(spec, _)| !Arc::ptr_eq(spec, &function.spec)) {
+                let memory = TriggerMemory::new(&id, scale, interval);
+                known = Some((Arc::clone(&function.spec), memory));
+            }
+            let Some((_, memory)) = &mut known else { return id };
+            let began = clock::now();
+            if function.replicas_requested == 0 && !(scale.from_zero && memory.has_sources()) {
+                *function.live.triggers.lock() = Arc::default();
+                changed.await;
+                continue;
+            }
+            self.scrape(&function, scale, memory).await;
+            let result = memory.evaluate(&function, scale, Tick::of(clock::now()));
+            self.publish(&function, result);
+            tokio::time::sleep_until(began + interval).await;
+        }
+    }
+
+    fn publish(&self, function: &Function, result: TriggerResult) {
+        let differs = result.replicas.is_some_and(|replicas| replicas != function.replicas_requested);
+        let result = Arc::new(result);
+        let former = std::mem::replace(&mut *function.live.triggers.lock(), Arc::clone(&result));
+        if differs || former.replicas != result.replicas {
+            self.wake.notify(function);
+        }
+    }
+
+    /// Reads all pods and sources of a function.
+    async fn scrape(&self, function: &Function, scale: &ScaleSpec, memory: &mut TriggerMemory) {
+        let may_have_sources = function.id.namespace == self.namespace;
+        for source in scale.sources.iter().filter(|_| !may_have_sources) {
+            memory.record(Some(&source.name), "", Tick::of(clock::now()), Err(FOREIGN_SOURCE.to_owned()));
+        }
+        let pods = function.pods.iter().filter(|pod| pod.is_ready());
+        let pods =
+            pods.filter_map(|pod| Some((None, &*pod.name, pod_url(pod.address.as_ref()?, &function.spec.metrics)?)));
+        let sources = scale
+            .sources
+            .iter()
+            .filter(|_| may_have_sources)
+            .map(|source| (Some(&*source.name), "", source.url.clone()));
+        let wanted = pods.chain(sources).filter_map(|(source, pod, url)| {
+            let metrics = memory.metrics(source);
+            (!metrics.is_empty()).then_some((source, pod, url, metrics))
+        });
+        let requests = wanted.map(|(source, pod, url, metrics)| async move {
+            let _turn = self.requests.acquire().await;
+            let values = self.client.fetch(url, &metrics).await;
+            (source, pod, Tick::of(clock::now()), values)
+        });
+        for (source, pod, at, values) in futures::future::join_all(requests.collect::<Vec<_>>()).await {
+            let values = values.map_err(|error| error.to_string());
+            if let Err(error) = &values {
+                tracing::debug!(function = %function.id, source, pod, %error, "failed to read metrics");
+            }
+            memory.record(source, pod, at, values);
+        }
+    }
+}
+
+/// Where a pod serves its metrics; `None`: it serves none.
+fn pod_url(address: &Address, metrics: &PodMetrics) -> Option<Uri> {
+    if !metrics.is_on {
+        return None;
+    }
+    let address = match (address, metrics.port) {
+        (Address::Socket(address), Some(port)) => Address::Socket((address.ip(), port).into()),
+        (Address::Host(host, _), Some(port)) => Address::Host(Arc::clone(host), port),
+        (address, None) => address.clone(),
+    };
+    let scheme = if metrics.is_https { "https" } else { "http" };
+    Uri::builder().scheme(scheme).authority(address.to_string()).path_and_query(&*metrics.path).build().ok()
+}

@@ -1,0 +1,87 @@
+use std::sync::Arc;
+
+use slimfaas_config::annotations;
+use slimfaas_model::function::WorkloadKind;
+use slimfaas_table::{FunctionReport, Table};
+
+use super::*;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A function with this `SlimFaas/Scale`, and so many replicas.
+fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
+    let given = [("SlimFaas/Function", "true"), ("SlimFaas/Scale", scale)];
+    let given = given.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    let (spec, problems) = annotations::parse(&given);
+    assert!(problems.is_empty(), "{problems:?}");
+    let (table, id) = (Table::new("shop"), FunctionId::new("shop", "cart"));
+    table.put(FunctionReport {
+        id: id.clone(),
+        kind: WorkloadKind::Deployment,
+        spec: Arc::new(spec),
+        problems: Arc::default(),
+        image: None,
+        replicas_requested,
+        autoscaler: None,
+        pods: Vec::new(),
+    });
+    Arc::clone(table.view().function(&id).expect("put"))
+}
+
+fn memory(function: &Function) -> (TriggerMemory, ScaleSpec) {
+    let scale = function.spec.scale.clone().expect("a test of it");
+    (TriggerMemory::new(&function.id, &scale, INTERVAL), scale)
+}
+
+fn read(metric: &str, value: f64) -> Result<Vec<MetricValue>, String> {
+    Ok(vec![MetricValue { metric: metric.to_owned(), labels: Labels::default(), value }])
+}
+
+#[test]
+fn pods_add_up_and_silence_never_shrinks() {
+    let cart = function(r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#, 2);
+    let (mut memory, scale) = memory(&cart);
+    assert_eq!(memory.metrics(None), BTreeSet::from(["rps".to_owned()]));
+    let before = memory.evaluate(&cart, &scale, Tick(1_000));
+    assert_eq!(before.replicas, Some(2), "no value yet");
+    assert_eq!(before.triggers[0].problem.as_deref(), Some(NOT_SCRAPED));
+    memory.record(None, "cart-0", Tick(2_000), read("rps", 14.0));
+    memory.record(None, "cart-1", Tick(2_000), read("rps", 18.0));
+    let result = memory.evaluate(&cart, &scale, Tick(2_001));
+    assert_eq!((result.replicas, result.triggers[0].value), (Some(4), Some(32.0)));
+    assert_eq!(result.triggers[0].name, "rps");
+    memory.record(None, "cart-0", Tick(20_000), Err("connection refused".to_owned()));
+    let result = memory.evaluate(&cart, &scale, Tick(20_000));
+    assert_eq!(result.replicas, Some(2));
+    assert_eq!(result.triggers[0].problem.as_deref(), Some("connection refused"));
+}
+
+#[test]
+fn the_queue_counts_without_a_request() {
+    let query = "sum(slimfaas_function_queue_ready_items{function=\\\"${app}\\\"})";
+    let cart = function(&format!(r#"{{"Triggers":[{{"Query":"{query}","Threshold":5}}]}}"#), 1);
+    let (mut memory, scale) = memory(&cart);
+    assert!(memory.metrics(None).is_empty());
+    cart.live.queue.ready.store(11, Ordering::Relaxed);
+    assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000)).replicas, Some(3));
+}
+
+#[test]
+fn only_a_source_can_start_a_function() {
+    let scale = |from_zero| {
+        function(
+            &format!(
+                r#"{{"ScaleFromZero":{from_zero},"Sources":[{{"Name":"jobs","Url":"http://exporter:9090/metrics"}}],
+                     "Triggers":[{{"Source":"jobs","Query":"pending","Threshold":10}},{{"Query":"own","Threshold":1}}]}}"#
+            ),
+            0,
+        )
+    };
+    for (from_zero, expected) in [(true, Some(3)), (false, None)] {
+        let cart = scale(from_zero);
+        let (mut memory, scale) = memory(&cart);
+        assert!(memory.has_sources());
+        memory.record(Some("jobs"), "", Tick(1_000), read("pending", 25.0));
+        assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000)).replicas, expected);
+    }
+}

@@ -1,0 +1,140 @@
+//! From the triggers' numbers to replicas: the formula, and what `Behavior` allows.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use slimfaas_model::spec::{MetricType, PolicyKind, ScalePolicy, ScaleSpec};
+
+/// A quotient this little above a whole number is that number: 1.1 ÷ 0.1 is 11, not 12.
+const ROUNDING: f64 = 1e-9;
+/// Entries of the history that are closer together are merged, which bounds its length.
+const HISTORY_STEP: Duration = Duration::from_secs(1);
+/// The longest window and period that an annotation may ask for.
+const HISTORY_MAX: Duration = Duration::from_secs(3600);
+
+/// One trigger at one moment.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct TriggerReading {
+    pub metric_type: MetricType,
+    pub threshold: f64,
+    /// It has a `Source`, so its number exists while the function has no pods.
+    pub is_external: bool,
+    /// `None`: unavailable, stale or misconfigured. Never zero in place of a missing value.
+    pub value: Option<f64>,
+}
+
+/// What the triggers ask for: nothing below, if some are unavailable, the current replicas.
+///
+/// `None`: they have no say. At zero replicas that is so unless `from_zero` is set, and then only external triggers
+/// count, each with a value above zero.
+pub fn replicas_by_triggers(triggers: &[TriggerReading], current: u32, from_zero: bool) -> Option<u32> {
+    if current == 0 {
+        let external = triggers.iter().filter(|trigger| from_zero && trigger.is_external);
+        return external.filter_map(|trigger| trigger.replicas(0)).max().filter(|replicas| *replicas > 0);
+    }
+    // An unavailable trigger never scales down.
+    triggers.iter().map(|trigger| trigger.replicas(current).unwrap_or(current)).max()
+}
+
+impl TriggerReading {
+    fn replicas(&self, current: u32) -> Option<u32> {
+        let value = self.value.filter(|value| value.is_finite() && *value >= 0.0)?;
+        if !self.threshold.is_finite() || self.threshold <= 0.0 {
+            return None;
+        }
+        let share = value / self.threshold;
+        let replicas = match self.metric_type {
+            MetricType::AverageValue => share,
+            MetricType::Value => share * f64::from(current.max(1)),
+        };
+        // Saturates.
+        Some((replicas * (1.0 - ROUNDING)).ceil() as u32)
+    }
+}
+
+/// What the triggers asked for and what was changed because of it, for one function.
+#[derive(Clone, Debug, Default)]
+pub struct ScaleHistory {
+    wanted: VecDeque<Wanted>,
+    /// How many replicas were added; negative: removed.
+    changes: VecDeque<(Duration, i64)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    at: Duration,
+    lowest: u32,
+    highest: u32,
+}
+
+impl ScaleHistory {
+    /// The replicas that `Behavior` and the limits allow now. `now` is the time since any fixed moment.
+    ///
+    /// - Up: at most the lowest number wanted in the window of `ScaleUp`; down: at least the highest in that of
+    ///   `ScaleDown`, as HPA does. A new history goes below what it finds only after that window.
+    /// - Of several policies, the one that allows most counts on the way up, the one that allows least on the way down,
+    ///   as in the original.
+    pub fn allowed(&mut self, now: Duration, current: u32, wanted: u32, replicas_min: u32, spec: &ScaleSpec) -> u32 {
+        let limited = |replicas: u32| replicas.min(spec.replicas_max.unwrap_or(u32::MAX)).max(replicas_min);
+        let wanted = limited(wanted);
+        let in_window = |window: Duration| self.wanted.iter().filter(move |past| now.saturating_sub(past.at) < window);
+        let lowest = in_window(spec.scale_up.stabilization).map(|past| past.lowest).min().unwrap_or(wanted);
+        let highest = in_window(spec.scale_down.stabilization).map(|past| past.highest).max().unwrap_or(wanted);
+        let is_new = self.wanted.is_empty() && !spec.scale_down.stabilization.is_zero();
+        let highest = if is_new { highest.max(current) } else { highest };
+        self.remember(now, wanted, if is_new { highest } else { wanted });
+
+        let target = current.clamp(lowest.min(wanted), highest.max(wanted));
+        let target = if target > current {
+            let limits = spec.scale_up.policies.iter().map(|policy| self.limit(now, current, policy, true));
+            target.min(limits.max().unwrap_or(target).max(current))
+        } else {
+            let limits = spec.scale_down.policies.iter().map(|policy| self.limit(now, current, policy, false));
+            target.max(limits.max().unwrap_or(target).min(current))
+        };
+        limited(target)
+    }
+
+    /// The cluster accepted a change that the triggers asked for. Wake-ups do not count.
+    pub fn changed(&mut self, now: Duration, from: u32, to: u32) {
+        let change = i64::from(to) - i64::from(from);
+        expire(&mut self.changes, now, |(at, _)| *at);
+        match self.changes.back_mut() {
+            Some((at, sum)) if now.saturating_sub(*at) < HISTORY_STEP => *sum += change,
+            _ => self.changes.push_back((now, change)),
+        }
+    }
+
+    fn remember(&mut self, now: Duration, lowest: u32, highest: u32) {
+        expire(&mut self.wanted, now, |past| past.at);
+        match self.wanted.back_mut() {
+            Some(last) if now.saturating_sub(last.at) < HISTORY_STEP => {
+                last.lowest = last.lowest.min(lowest);
+                last.highest = last.highest.max(highest);
+            }
+            _ => self.wanted.push_back(Wanted { at: now, lowest, highest }),
+        }
+    }
+
+    /// The replicas up or down to which one policy allows to go, counted from those at the start of its period.
+    fn limit(&self, now: Duration, current: u32, policy: &ScalePolicy, is_up: bool) -> u32 {
+        let recent = self.changes.iter().filter(|(at, _)| now.saturating_sub(*at) < policy.period);
+        let start = (i64::from(current) - recent.map(|(_, change)| change).sum::<i64>()).max(0);
+        let value = i64::from(policy.value);
+        let allowance = match policy.kind {
+            PolicyKind::Pods => value,
+            PolicyKind::Percent if value == 0 => 0,
+            // At least one, or a percentage would never leave zero or remove the last replica.
+            PolicyKind::Percent => (start * value + 99).div_euclid(100).max(1),
+        };
+        let limit = if is_up { start + allowance } else { start - allowance };
+        u32::try_from(limit.max(0)).unwrap_or(u32::MAX)
+    }
+}
+
+/// Removes what no window or period covers any more.
+fn expire<T>(history: &mut VecDeque<T>, now: Duration, at: impl Fn(&T) -> Duration) {
+    while history.front().is_some_and(|oldest| now.saturating_sub(at(oldest)) >= HISTORY_MAX) {
+        history.pop_front();
+    }
+}

@@ -1,0 +1,325 @@
+//! Large bodies of asynchronous calls: files beside the log, on every node, named after their element.
+//!
+//! **Storing** (`upload`). The node that receives a call writes the body to its own disk and, part by part, to its
+//! peers. Once a majority of the voters has all of it on their disks, the element is proposed to the log, with the
+//! body's digest; then the client gets 202. So the loss of any minority of nodes leaves a node with both the element
+//! and its body. Voters are determined at the end of the upload, and copies are counted by disk.
+//!
+//! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A missing or corrupt file
+//! is first fetched from a peer.
+//!
+//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the bodies that it
+//! lacks, and removes files without an element that are older than a quarter of an hour: a body is older than its
+//! element. Before that it waits until its state includes everything that the cluster acknowledged.
+//!
+//! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether the element was
+//! stored, the body is left to the sweep. Incomplete files never have an element's name, and are removed at the next
+//! start. A full or failing disk only stops uploads.
+
+mod dir;
+mod fetch;
+mod maintenance;
+mod serve;
+mod upload;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::Peer;
+use slimfaas_model::request::BodyFile;
+use slimfaas_model::stats::BodyState;
+use slimfaas_peer::{PeerClient, PeerService};
+use slimfaas_runtime::workers;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+
+use self::dir::Directory;
+pub use self::fetch::Missing;
+use self::serve::{BodyReads, BodyWrites, IncomingBody};
+pub use self::upload::{StoredBody, Upload, UploadError};
+use crate::Store;
+
+/// Uploads in progress on one node. Each takes about a megabyte of memory.
+const UPLOADS_MAX: usize = 64;
+
+/// For uploads to answer their clients when the process stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct BodiesOptions {
+    /// As the peers list this node.
+    pub name: Arc<str>,
+    /// Of this process alone; created if it does not exist.
+    pub dir: PathBuf,
+    /// Bytes of the disk that bodies leave free.
+    pub reserve: u64,
+    pub store: Store,
+    /// `None`: there are no peers.
+    pub client: Option<PeerClient>,
+    /// May include this node.
+    pub peers: watch::Receiver<Arc<[Peer]>>,
+}
+
+/// The handle. Cheap to clone.
+#[derive(Clone)]
+pub struct Bodies(Arc<BodiesShared>);
+
+/// Runs uploads and the maintenance.
+pub struct BodiesWorker {
+    shared: Arc<BodiesShared>,
+    uploads: mpsc::UnboundedReceiver<upload::UploadTask>,
+    releases: mpsc::UnboundedReceiver<RequestId>,
+}
+
+struct BodiesShared {
+    name: Arc<str>,
+    dir: Arc<Directory>,
+    store: Store,
+    client: Option<PeerClient>,
+    peers: watch::Receiver<Arc<[Peer]>>,
+    permits: Arc<Semaphore>,
+    /// Bounded by `permits`.
+    uploads: mpsc::UnboundedSender<upload::UploadTask>,
+    /// Bounded by the number of files.
+    releases: mpsc::UnboundedSender<RequestId>,
+    /// Bodies that peers are sending.
+    incoming: Mutex<BTreeMap<RequestId, Arc<IncomingBody>>>,
+    /// Bodies that this node is fetching, each once.
+    fetching: Mutex<BTreeSet<RequestId>>,
+    /// Notified when a body has arrived, or has failed to.
+    settled: Notify,
+    /// Notified when there may be bodies to fetch.
+    incomplete: Notify,
+    /// Free bytes of the disk for bodies, as last measured.
+    room: AtomicU64,
+    stats: BodyStats,
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Bodies {
+    /// Starts fetching missing bodies now, without waiting for the next maintenance run.
+    pub(crate) fn request_repair(&self) {
+        self.0.incomplete.notify_one();
+    }
+}
+
+impl Bodies {
+    /// Opens the directory, and removes a former process's incomplete files. Blocks.
+    pub fn open(options: BodiesOptions) -> io::Result<(Self, BodiesWorker)> {
+        let dir = Arc::new(Directory::open(options.dir, options.reserve)?);
+        let room = AtomicU64::new(dir.room()?);
+        let (uploads, uploads_out) = mpsc::unbounded_channel();
+        let (releases, releases_out) = mpsc::unbounded_channel();
+        let shared = Arc::new(BodiesShared {
+            name: options.name,
+            dir,
+            store: options.store,
+            client: options.client,
+            peers: options.peers,
+            permits: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            uploads,
+            releases,
+            incoming: Mutex::default(),
+            fetching: Mutex::default(),
+            settled: Notify::new(),
+            incomplete: Notify::new(),
+            room,
+            stats: BodyStats::default(),
+        });
+        Ok((Self(Arc::clone(&shared)), BodiesWorker { shared, uploads: uploads_out, releases: releases_out }))
+    }
+
+    /// To be registered for [`slimfaas_peer::CallKind::BodyWrite`].
+    pub fn writes(&self) -> Arc<dyn PeerService> {
+        Arc::new(BodyWrites(Arc::clone(&self.0)))
+    }
+
+    /// To be registered for [`slimfaas_peer::CallKind::BodyRead`].
+    pub fn reads(&self) -> Arc<dyn PeerService> {
+        Arc::new(BodyReads(Arc::clone(&self.0)))
+    }
+
+    /// Whether the disk had room for this many bytes when last measured.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.0.room.load(Ordering::Relaxed) > bytes
+    }
+
+    /// Begins to store the body of a new element. `declared`: its length, if the client has sent one.
+    pub async fn upload(&self, id: RequestId, declared: Option<u64>) -> Result<Upload, UploadError> {
+        upload::begin(&self.0, id, declared).await
+    }
+
+    /// The verified body of an element, fetched from a peer if necessary.
+    pub async fn open_file(&self, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
+        fetch::open(&self.0, id, file).await
+    }
+
+    /// Removes the body of an element that is done.
+    pub fn release(&self, id: RequestId) {
+        // After the worker has stopped, the next process's sweep removes it.
+        let _stopped = self.0.releases.send(id).is_err();
+    }
+
+    /// Fetches all bodies of queued requests that this node lacks and another one has.
+    pub async fn fetch_all(&self) {
+        maintenance::fetch_all(&self.0).await;
+    }
+
+    /// Waits until the remaining nodes have all bodies, within `limit`.
+    pub async fn hand_over(&self, limit: Duration) {
+        if tokio::time::timeout(limit, maintenance::hand_over(&self.0)).await.is_err() {
+            tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
+        }
+    }
+
+    pub fn state(&self) -> BodyState {
+        let (files, bytes) = self.0.dir.totals();
+        self.0.stats.state(files, bytes)
+    }
+}
+
+impl BodiesWorker {
+    /// Runs until `stop`.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let Self { shared, uploads: mut begun, mut releases } = self;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(maintenance::run(Arc::clone(&shared)));
+        let of = Arc::clone(&shared);
+        tasks.spawn(async move {
+            while let Some(id) = releases.recv().await {
+                of.release(id).await;
+            }
+        });
+        let mut uploads = JoinSet::new();
+        let work = async {
+            loop {
+                tokio::select! {
+                    task = begun.recv() => match task {
+                        Some(task) => drop(uploads.spawn(upload::run(Arc::clone(&shared), task))),
+                        None => return,
+                    },
+                    Some(_ended) = uploads.join_next(), if !uploads.is_empty() => {}
+                    Some(ended) = tasks.join_next() => drop(workers::unless_panicked(ended)),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop => {}
+            () = work => {}
+        }
+        tasks.shutdown().await;
+        let ended = async { while uploads.join_next().await.is_some() {} };
+        let _aborted = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err();
+    }
+}
+
+impl BodiesShared {
+    /// The listed peers.
+    fn others(&self) -> Vec<Peer> {
+        let listed = self.peers.borrow().clone();
+        listed.iter().filter(|peer| peer.name != self.name).cloned().collect()
+    }
+
+    fn node(&self) -> u64 {
+        self.store.me().node
+    }
+
+    /// Does blocking work with the directory.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let dir = Arc::clone(&self.dir);
+        blocking(move || work(&dir)).await
+    }
+
+    async fn release(&self, id: RequestId) {
+        let incoming = self.incoming.lock().remove(&id);
+        let removed = self.on_disk(move |dir| {
+            drop(incoming);
+            dir.remove(id)
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(element = %id, %error, "failed to remove a request body; will retry");
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}
+
+/// Why an upload did not become a queued request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UploadFailure {
+    /// The client closed the connection, or the request was rejected.
+    Abandoned,
+    /// Too many uploads were in progress.
+    Busy,
+    /// The disk of this node, or of too many peers, is nearly full.
+    Full,
+    /// No majority stored the body, or the log did not store the element.
+    NotStored,
+    /// This node's disk failed.
+    Failed,
+}
+
+impl UploadFailure {
+    const ALL: [(Self, &str); 5] = [
+        (Self::Abandoned, "abandoned"),
+        (Self::Busy, "busy"),
+        (Self::Full, "full"),
+        (Self::NotStored, "not-stored"),
+        (Self::Failed, "failed"),
+    ];
+}
+
+#[derive(Debug, Default)]
+struct BodyStats {
+    stored: AtomicU64,
+    failures: [AtomicU64; UploadFailure::ALL.len()],
+    /// Fetched from a peer.
+    repaired: AtomicU64,
+    corrupt: AtomicU64,
+    /// Removed because no element named them.
+    swept: AtomicU64,
+    /// Bodies that this node lacks, as of the last comparison.
+    missing: AtomicU64,
+}
+
+impl BodyStats {
+    fn count(&self, failure: UploadFailure) {
+        if let Some(at) = UploadFailure::ALL.iter().position(|(known, _)| *known == failure) {
+            add(&self.failures[at]);
+        }
+    }
+
+    fn state(&self, files: u64, bytes: u64) -> BodyState {
+        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let failures = UploadFailure::ALL.iter().zip(&self.failures);
+        BodyState {
+            files,
+            bytes,
+            missing: read(&self.missing),
+            stored: read(&self.stored),
+            refused: failures.map(|((_, name), count)| (*name, read(count))).collect(),
+            repaired: read(&self.repaired),
+            corrupt: read(&self.corrupt),
+            swept: read(&self.swept),
+        }
+    }
+}
+
+fn add(count: &AtomicU64) {
+    count.fetch_add(1, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,253 @@
+//! Makes the directory match the state: fetches missing bodies, and removes files without an element.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::Peer;
+use slimfaas_model::request::BodyFile;
+use slimfaas_peer::{CallError, CallKind, PeerClient};
+use slimfaas_runtime::clock::{self, Instant};
+
+use super::fetch::{self, Missing};
+use super::wire::{ReadCall, ReadReply};
+use super::{BodiesShared, add, blocking};
+
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// After a failed fetch: the peers that have the body may be restarting.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// After a report that a body is missing, to collect further ones.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+
+/// Shorter than the others, because a full disk rejects all asynchronous calls.
+const ROOM_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A body is older than its element by its last sync and the element's proposal: a minute and a half at most.
+const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Parallel fetches: few, so that deliveries have the network first.
+const FETCHES: usize = 2;
+
+/// Rows of the state that are read at once.
+const PAGE: usize = 1024;
+
+/// For this node to catch up when a peer asks how many bodies it lacks.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(2);
+
+const HAND_OVER_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs until it is dropped.
+pub(super) async fn run(shared: Arc<BodiesShared>) {
+    tokio::join!(measure_room(&shared), reconcile(&shared));
+}
+
+async fn measure_room(shared: &BodiesShared) {
+    loop {
+        match shared.on_disk(|dir| dir.room()).await {
+            Ok(room) => shared.room.store(room, Ordering::Relaxed),
+            Err(error) => tracing::warn!(%error, "failed to measure the free disk space for request bodies"),
+        }
+        tokio::time::sleep(ROOM_INTERVAL).await;
+    }
+}
+
+async fn reconcile(shared: &Arc<BodiesShared>) {
+    let mut orphans = Orphans::default();
+    // After a restart the state may not name the newest bodies yet. Without a leader it cannot catch up.
+    let _seen = shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_ok();
+    loop {
+        shared.drop_silent().await;
+        let pause = match compare(shared, &mut orphans).await {
+            Ok(missing) => match repair(shared, missing).await.is_empty() {
+                true => RECONCILE_INTERVAL,
+                false => RETRY_INTERVAL,
+            },
+            Err(error) => {
+                tracing::warn!(%error, "failed to compare request bodies with queued requests");
+                RECONCILE_INTERVAL
+            }
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = shared.incomplete.notified() => tokio::time::sleep(REPORT_DELAY).await,
+        }
+    }
+}
+
+/// Files without an element, and since when.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Orphans(BTreeMap<RequestId, Instant>);
+
+impl Orphans {
+    /// Replaces the files without an element, and returns those that are old enough to be removed.
+    pub(super) fn update(&mut self, files: impl IntoIterator<Item = RequestId>, now: Instant) -> Vec<RequestId> {
+        let former = std::mem::take(&mut self.0);
+        self.0 = files.into_iter().map(|id| (id, former.get(&id).copied().unwrap_or(now))).collect();
+        let old = self.0.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= ORPHAN_AGE);
+        old.map(|(id, _)| *id).collect()
+    }
+}
+
+/// Differences between the state and the directory.
+#[derive(Default)]
+struct Differences {
+    /// Named by elements, and not in the directory.
+    missing: Vec<(RequestId, BodyFile)>,
+    /// In the directory, and not named by elements.
+    orphans: BTreeSet<RequestId>,
+}
+
+/// Removes old orphans, and returns the missing bodies.
+async fn compare(shared: &Arc<BodiesShared>, orphans: &mut Orphans) -> io::Result<Vec<(RequestId, BodyFile)>> {
+    let of = Arc::clone(shared);
+    let found = blocking(move || of.differences()).await?;
+    let old = orphans.update(found.orphans, clock::now());
+    if !old.is_empty() {
+        sweep(shared, old).await;
+    }
+    shared.stats.missing.store(found.missing.len() as u64, Ordering::Relaxed);
+    Ok(found.missing)
+}
+
+impl BodiesShared {
+    fn differences(&self) -> io::Result<Differences> {
+        // The files first: a body that arrives meanwhile is only looked for again, and one that is removed is not
+        // missing.
+        let (files, corrupt) = (self.dir.list()?, self.dir.list_corrupt()?);
+        let mut found =
+            Differences { missing: Vec::new(), orphans: files.keys().chain(corrupt.keys()).copied().collect() };
+        let mut from = RequestId([0; 16]);
+        loop {
+            let page = self.store.bodies(from, PAGE).map_err(io::Error::other)?;
+            for (id, file) in &page {
+                found.orphans.remove(id);
+                if files.get(id) != Some(&file.bytes) {
+                    found.missing.push((*id, *file));
+                }
+            }
+            match page.last().and_then(|(last, _)| u128::from_be_bytes(last.0).checked_add(1)) {
+                Some(next) if page.len() == PAGE => from = RequestId(next.to_be_bytes()),
+                _ => return Ok(found),
+            }
+        }
+    }
+}
+
+/// Removes files without an element, once the state includes everything that was acknowledged.
+pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
+    if shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_err() {
+        return;
+    }
+    for id in old {
+        if shared.store.body(id).is_ok_and(|body| body.is_none()) {
+            tracing::info!(element = %id, "removing a request body without a queued request");
+            add(&shared.stats.swept);
+            shared.release(id).await;
+        }
+    }
+}
+
+/// Fetches missing bodies until this node lacks none that another one has.
+pub(super) async fn fetch_all(shared: &Arc<BodiesShared>) {
+    loop {
+        let found = match shared.store.catch_up(CATCH_UP_TIMEOUT).await {
+            Ok(()) => lacking(shared).await,
+            Err(error) => Err(io::Error::other(error)),
+        };
+        match found {
+            Ok(missing) => {
+                let failures = repair(shared, missing).await;
+                if failures.iter().all(|failure| *failure == Missing::Nowhere) {
+                    return;
+                }
+            }
+            Err(error) => tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry"),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(RequestId, BodyFile)>> {
+    let of = Arc::clone(shared);
+    Ok(blocking(move || of.differences()).await?.missing)
+}
+
+/// Fetches missing bodies, and returns why some could not be fetched.
+async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>) -> Vec<Missing> {
+    let total = missing.len();
+    let fetches = missing.into_iter().map(|(id, file)| async move {
+        // The element may be done by now.
+        if shared.store.body(id).ok().flatten() != Some(file) {
+            return None;
+        }
+        fetch::obtain(shared, id, file).await.err()
+    });
+    let failures: Vec<Missing> =
+        futures::stream::iter(fetches).buffer_unordered(FETCHES).filter_map(std::future::ready).collect().await;
+    shared.stats.missing.store(failures.len() as u64, Ordering::Relaxed);
+    if let Some(failure) = failures.first() {
+        tracing::warn!(missing = failures.len(), %failure, "failed to fetch bodies of queued requests; will retry");
+    } else if total > 0 {
+        tracing::info!(fetched = total, "fetched all missing bodies of queued requests");
+    }
+    failures
+}
+
+/// How many bodies of acknowledged requests this node lacks. It begins to fetch them.
+pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
+    shared.store.catch_up(MISSING_TIMEOUT).await.map_err(io::Error::other)?;
+    let missing = lacking(shared).await?;
+    if !missing.is_empty() {
+        shared.incomplete.notify_one();
+    }
+    Ok(missing.len() as u64)
+}
+
+/// Waits until all peers that are up have all bodies, which they can fetch from this node.
+pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
+    let Some(client) = &shared.client else { return };
+    while shared.dir.totals().0 > 0 {
+        let others = shared.others();
+        let asked = others.iter().map(|peer| lacks(client, peer));
+        if !futures::future::join_all(asked).await.contains(&true) {
+            return;
+        }
+        tokio::time::sleep(HAND_OVER_INTERVAL).await;
+    }
+}
+
+/// Whether a peer is up and lacks bodies, or does not know.
+async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
+    let deadline = clock::now() + 2 * MISSING_TIMEOUT;
+    match client.call(peer.address, CallKind::BodyRead, ReadCall::Missing.encode(), deadline).await {
+        Ok(answer) => ReadReply::decode(answer) != Ok(ReadReply::Missing(0)),
+        Err(error) => matches!(error, CallError::Failed(_)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_removed_after_a_quarter_of_an_hour_without_an_element() {
+        let id = |number: u8| RequestId([number; 16]);
+        let (mut orphans, start) = (Orphans::default(), clock::now());
+        let minutes = |minutes: u64| start + Duration::from_secs(60 * minutes);
+        assert_eq!(orphans.update([id(1), id(2)], start), []);
+        assert_eq!(orphans.update([id(1)], minutes(10)), []);
+        // File 2 had an element meanwhile, so its age starts again.
+        assert_eq!(orphans.update([id(1), id(2)], minutes(14)), []);
+        assert_eq!(orphans.update([id(1), id(2)], minutes(15)), [id(1)]);
+        assert_eq!(orphans.update([id(2)], minutes(28)), []);
+        assert_eq!(orphans.update([id(2)], minutes(29)), [id(2)]);
+    }
+}

@@ -1,0 +1,241 @@
+//! Serves peers' calls about bodies.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::BodyFile;
+use slimfaas_peer::{PeerService, ServiceError, ServiceFuture};
+use slimfaas_runtime::clock::{self, Tick};
+
+use super::dir::{FileCheck, PartialBody, Transfer, is_full};
+use super::wire::{PART_BYTES, ReadCall, ReadReply, WriteCall, WriteReply};
+use super::{BodiesShared, blocking, fetch, maintenance};
+
+/// Bodies that arrive from peers at the same time. Each peer sends at most `UPLOADS_MAX`.
+const INCOMING_MAX: usize = 512;
+
+/// An incoming body without any call for this long is dropped. Peers call more often even if their client sends
+/// nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// After this time without a call, a body is fetched instead of waited for.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+
+/// A body that a peer is sending.
+pub(super) struct IncomingBody {
+    /// `None`: not begun, or failed. Locked during writes.
+    part: Mutex<Option<PartialBody>>,
+    /// The [`Tick`] of the last call about it.
+    touched: AtomicU64,
+}
+
+pub(super) struct BodyWrites(pub(super) Arc<BodiesShared>);
+
+pub(super) struct BodyReads(pub(super) Arc<BodiesShared>);
+
+/// The write continues if the caller times out; a repeated call returns the same result.
+impl PeerService for BodyWrites {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move {
+            let write = WriteCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let written = match write {
+                WriteCall::Part { id, offset, expected, data } => self.0.take(id, offset, expected, data).await,
+                WriteCall::Finish { id, file } => self.0.finish(id, file).await,
+                WriteCall::Discard { id } => self.0.discard(id).await,
+            };
+            match written {
+                Ok(written) => Ok(written.encode()),
+                Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to write the body of a queued request");
+                    Err(ServiceError(error.to_string()))
+                }
+            }
+        })
+    }
+}
+
+impl PeerService for BodyReads {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move {
+            let read = ReadCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let found = match read {
+                ReadCall::Part { id, offset, max } => self.0.give(id, offset, max).await,
+                ReadCall::Missing => maintenance::missing(&self.0).await.map(ReadReply::Missing),
+                ReadCall::Suspect { id, file } => self.0.verify(id, file).await,
+            };
+            found.map(|found| found.encode()).map_err(|error| ServiceError(error.to_string()))
+        })
+    }
+}
+
+impl IncomingBody {
+    fn take(
+        &self,
+        shared: &BodiesShared,
+        id: RequestId,
+        offset: u64,
+        expected: u64,
+        data: &[u8],
+    ) -> io::Result<WriteReply> {
+        let mut coming = self.part.lock();
+        let end = offset.saturating_add(data.len() as u64);
+        if coming.is_none() && offset == 0 {
+            *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed, expected)?);
+        }
+        let Some(part) = &mut *coming else { return Ok(WriteReply::Unknown) };
+        let done = WriteReply::Done { node: shared.node() };
+        if end <= part.written() {
+            // A repeated call, whose first answer was lost.
+            return Ok(done);
+        }
+        if offset != part.written() {
+            return Ok(WriteReply::Unknown);
+        }
+        match part.append(data) {
+            Ok(()) => Ok(done),
+            Err(error) => {
+                *coming = None;
+                Err(error)
+            }
+        }
+    }
+
+    fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
+        // Locked until the file has its name, so that a discard waits for it.
+        let mut coming = self.part.lock();
+        let Some(part) = coming.take_if(|part| part.content() == file) else { return Ok(WriteReply::Unknown) };
+        part.finish()?;
+        Ok(WriteReply::Done { node: shared.node() })
+    }
+
+    fn touch(&self) {
+        self.touched.store(Tick::of(clock::now()).0, Ordering::Relaxed);
+    }
+
+    fn silence(&self) -> Duration {
+        Tick(self.touched.load(Ordering::Relaxed)).until(Tick::of(clock::now()))
+    }
+}
+
+impl BodiesShared {
+    async fn take(self: &Arc<Self>, id: RequestId, offset: u64, expected: u64, data: Bytes) -> io::Result<WriteReply> {
+        let Some(incoming) = self.incoming(id, offset) else { return Ok(WriteReply::Unknown) };
+        let shared = Arc::clone(self);
+        blocking(move || incoming.take(&shared, id, offset, expected, &data)).await
+    }
+
+    /// The incoming body with this id. A first part begins one.
+    fn incoming(&self, id: RequestId, offset: u64) -> Option<Arc<IncomingBody>> {
+        let mut all = self.incoming.lock();
+        if let Some(known) = all.get(&id) {
+            known.touch();
+            return Some(Arc::clone(known));
+        }
+        if offset != 0 || all.len() >= INCOMING_MAX {
+            return None;
+        }
+        let incoming = Arc::new(IncomingBody { part: Mutex::default(), touched: AtomicU64::new(0) });
+        incoming.touch();
+        all.insert(id, Arc::clone(&incoming));
+        Some(incoming)
+    }
+
+    async fn finish(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<WriteReply> {
+        let known = self.incoming.lock().get(&id).cloned();
+        let shared = Arc::clone(self);
+        let finished = blocking(move || {
+            let written = match &known {
+                Some(incoming) => incoming.finish(&shared, file),
+                None => Ok(WriteReply::Unknown),
+            };
+            let written = match written {
+                // A repeated call, whose first answer was lost; or this node has fetched the body.
+                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(WriteReply::Done { node: shared.node() }),
+                written => written,
+            };
+            shared.incoming.lock().remove(&id);
+            written
+        });
+        let finished = finished.await;
+        self.settled.notify_waiters();
+        finished
+    }
+
+    async fn discard(self: &Arc<Self>, id: RequestId) -> io::Result<WriteReply> {
+        let known = self.incoming.lock().remove(&id);
+        let shared = Arc::clone(self);
+        let discarded = blocking(move || {
+            if let Some(incoming) = known {
+                drop(incoming.part.lock().take());
+            }
+            // If the state cannot be read, the body is kept.
+            if shared.store.body(id).is_ok_and(|body| body.is_none()) {
+                shared.dir.remove(id)?;
+            }
+            Ok(WriteReply::Done { node: shared.node() })
+        });
+        let discarded = discarded.await;
+        self.settled.notify_waiters();
+        discarded
+    }
+
+    async fn give(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
+        let max = usize::try_from(max).unwrap_or(PART_BYTES).min(PART_BYTES);
+        let read = self.on_disk(move |dir| dir.read(id, offset, max)).await?;
+        Ok(read.map_or(ReadReply::Absent, |bytes| ReadReply::Part(bytes.into())))
+    }
+
+    /// A peer received corrupt content from here.
+    async fn verify(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<ReadReply> {
+        // Files that no element names are ignored.
+        if self.store.body(id).ok().flatten() != Some(file) {
+            return Ok(ReadReply::Absent);
+        }
+        if let FileCheck::Corrupt = self.on_disk(move |dir| dir.verify(id, file)).await? {
+            fetch::set_aside(self, id).await?;
+            self.incomplete.notify_one();
+        }
+        Ok(ReadReply::Absent)
+    }
+
+    /// Whether a peer is sending the body.
+    pub(super) fn is_incoming(&self, id: RequestId) -> bool {
+        self.incoming.lock().get(&id).is_some_and(|incoming| incoming.silence() < STALLED_AFTER)
+    }
+
+    /// Removes incoming bodies whose peers are silent.
+    pub(super) async fn drop_silent(&self) {
+        let mut forgotten = Vec::new();
+        self.incoming.lock().retain(|_, incoming| {
+            let keeps = incoming.silence() < SILENCE_MAX;
+            forgotten.extend((!keeps).then(|| Arc::clone(incoming)));
+            keeps
+        });
+        if forgotten.is_empty() {
+            return;
+        }
+        let _removed = blocking(move || {
+            drop(forgotten);
+            Ok(())
+        })
+        .await
+        .is_ok();
+        self.settled.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+impl BodiesShared {
+    /// Begins as many bodies as peers may send, and returns whether one more is rejected.
+    pub(super) fn has_limit_of_incoming(&self) -> bool {
+        let id = |number: usize| RequestId((number as u128).to_be_bytes());
+        let taken = (0..INCOMING_MAX).all(|number| self.incoming(id(number), 0).is_some());
+        taken && self.incoming(id(INCOMING_MAX), 0).is_none() && self.incoming(id(0), 5).is_some()
+    }
+}

@@ -1,0 +1,91 @@
+//! Lost and corrupt files.
+
+use crate::bodies::Missing;
+use crate::test_util::bodies::{Cluster, content, id, until};
+
+fn flip_a_bit(cluster: &Cluster, name: &str) {
+    let path = cluster.path(name, id(1));
+    let mut bytes = std::fs::read(&path).unwrap();
+    let last = bytes.len() - 1;
+    bytes[last] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn fetches_lost_bodies_from_peers() {
+    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    for name in ["b", "c"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+        std::fs::remove_file(cluster.path(name, id(1))).unwrap();
+    }
+    // For a delivery, and by the maintenance.
+    assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
+    cluster.repair("c");
+    cluster.until_files("c", &[id(1).to_string()]).await;
+    assert!(std::fs::read(cluster.path("c", id(1))).unwrap() == content(1));
+}
+
+#[tokio::test]
+async fn a_node_with_an_empty_dir_fetches_all_bodies() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let ids: Vec<_> = (1..=5).map(id).collect();
+    for (number, id) in (1..).zip(&ids) {
+        cluster.enqueue("a", *id, &content(number)).await;
+    }
+    let names: Vec<_> = ids.iter().map(ToString::to_string).collect();
+    cluster.until_files("c", &names).await;
+    cluster.kill("c").await;
+    for id in &ids {
+        std::fs::remove_file(cluster.path("c", *id)).unwrap();
+    }
+    cluster.start("c").await;
+    cluster.repair("c");
+    cluster.until_files("c", &names).await;
+    for (number, id) in (1..).zip(&ids) {
+        assert!(std::fs::read(cluster.path("c", *id)).unwrap() == content(number));
+    }
+}
+
+#[tokio::test]
+async fn detects_and_repairs_one_flipped_bit() {
+    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    cluster.until_files("b", &[id(1).to_string()]).await;
+    flip_a_bit(&cluster, "b");
+    assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
+    assert_eq!(cluster.files("b"), [id(1).to_string(), format!("{}.damaged", id(1))]);
+    let state = cluster.bodies("b").state();
+    assert_eq!((state.corrupt, state.repaired), (1, 1));
+}
+
+#[tokio::test]
+async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
+    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    for name in ["b", "c"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+    }
+    // The peer that is tried first for this id.
+    flip_a_bit(&cluster, "b");
+    std::fs::remove_file(cluster.path("c", id(1))).unwrap();
+    assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
+    assert_eq!((cluster.bodies("c").state().corrupt, cluster.bodies("b").state().corrupt), (1, 1));
+    let repaired = || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
+    until("the corrupt copy is replaced", repaired).await;
+}
+
+#[tokio::test]
+async fn distinguishes_lost_bodies_from_unreachable_peers() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    for name in ["a", "b", "c"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+    }
+    for name in ["a", "b", "c"] {
+        std::fs::remove_file(cluster.path(name, id(1))).unwrap();
+    }
+    assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Nowhere));
+    cluster.kill("c").await;
+    assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Unreachable));
+}

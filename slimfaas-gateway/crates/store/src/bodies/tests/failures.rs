@@ -1,0 +1,85 @@
+//! Nodes that are away, and disks that are full.
+
+use std::time::Duration;
+
+use slimfaas_runtime::clock;
+
+use crate::bodies::fetch::Claim;
+use crate::bodies::{UPLOADS_MAX, UploadError};
+use crate::test_util::bodies::{Cluster, content, id, until, upload};
+
+#[tokio::test]
+async fn stores_without_an_absent_minority() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.kill("c").await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    let is_released = || cluster.bodies("a").0.permits.available_permits() == UPLOADS_MAX;
+    let began = clock::now();
+    until("the upload releases its permit", is_released).await;
+    assert!(began.elapsed() < Duration::from_secs(2), "uploads do not wait for a node that does not answer");
+    assert_eq!((cluster.files("a"), cluster.files("b")), (vec![id(1).to_string()], vec![id(1).to_string()]));
+    // Then the node that received the upload is lost.
+    cluster.start("c").await;
+    cluster.kill("a").await;
+    assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
+}
+
+#[tokio::test]
+async fn stores_nothing_without_a_majority() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.kill("b").await;
+    cluster.kill("c").await;
+    let refused = upload(cluster.bodies("a"), id(1), &content(1)).await.err();
+    assert_eq!(refused, Some(UploadError::NoMajority));
+    cluster.until_files("a", &[]).await;
+    assert!(cluster.bodies("a").state().refused.contains(&("not-stored", 1)));
+}
+
+#[tokio::test]
+async fn a_full_disk_rejects_only_uploads() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let kept = cluster.enqueue("a", id(1), &content(1)).await;
+    for name in ["b", "c"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+    }
+    cluster.kill("c").await;
+    cluster.start_with("c", u64::MAX).await;
+    cluster.until_voters(3).await;
+    assert_eq!(upload(cluster.bodies("c"), id(2), &content(2)).await.err(), Some(UploadError::Full));
+    assert!(!cluster.bodies("c").has_room(0));
+    // The other nodes still store, and this one can still read.
+    cluster.enqueue("a", id(3), &content(3)).await;
+    assert!(cluster.read("c", id(1), kept).await.unwrap() == content(1));
+    cluster.kill("b").await;
+    cluster.start_with("b", u64::MAX).await;
+    cluster.until_voters(3).await;
+    assert_eq!(upload(cluster.bodies("a"), id(4), &content(4)).await.err(), Some(UploadError::Full));
+    cluster.until_files("a", &[id(1).to_string(), id(3).to_string()]).await;
+}
+
+#[tokio::test]
+async fn limits_the_number_of_uploads() {
+    let cluster = Cluster::of(&["a"]).await;
+    let bodies = cluster.bodies("a");
+    let mut begun = Vec::new();
+    for number in 1..=UPLOADS_MAX {
+        begun.push(bodies.upload(id(u8::try_from(number).unwrap()), None).await.unwrap());
+    }
+    assert_eq!(bodies.upload(id(100), None).await.err(), Some(UploadError::Busy));
+    assert!(bodies.state().refused.contains(&("busy", 1)));
+    begun.pop();
+    assert!(bodies.upload(id(100), None).await.is_ok());
+    assert!(bodies.0.has_limit_of_incoming());
+}
+
+#[tokio::test]
+async fn fetches_a_body_once_at_a_time() {
+    let cluster = Cluster::of(&["a"]).await;
+    let shared = &cluster.bodies("a").0;
+    let first = Claim::on(shared, id(1));
+    assert!(first.is_some());
+    assert!(Claim::on(shared, id(1)).is_none());
+    assert!(Claim::on(shared, id(1)).is_none(), "the rejected claim has not released the first one");
+    drop(first);
+    assert!(Claim::on(shared, id(1)).is_some());
+}

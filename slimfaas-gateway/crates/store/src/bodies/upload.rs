@@ -1,0 +1,487 @@
+//! Stores the body of a new element: on this node's disk and on its peers' at the same time, until a majority has it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::BodyFile;
+use slimfaas_peer::{CallError, CallKind, PeerClient};
+use slimfaas_runtime::clock;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::dir::{PartialBody, Transfer, is_full};
+use super::wire::{self, PART_BYTES, PART_HEAD_BYTES, WriteCall, WriteReply};
+use super::{BodiesShared, UploadFailure, add, blocking};
+
+/// For one of the `UPLOADS_MAX` permits.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For this node to learn who votes, after its start.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Data of a slow client is sent after this time even if it fills no part, so that peers keep the upload.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// For peers that lag a little, after the body is stored. The upload keeps its permit meanwhile.
+const LAGGARDS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Parts that wait for a peer while one is being sent.
+const QUEUED_PARTS: usize = 2;
+
+/// How long a peer that is not needed for a majority may delay a part. It fetches the body later.
+const LAG_MAX: Duration = Duration::from_secs(2);
+
+/// The same for a peer that has not answered its last call.
+const SILENT_LAG_MAX: Duration = Duration::from_millis(250);
+
+/// The same for a peer that is needed for a majority: longer than an election or a short partition.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
+/// For a peer's last sync.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Calls are repeated, so this is shorter than [`STALL_MAX`].
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a body was not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UploadError {
+    #[error("too many uploads are in progress")]
+    Busy,
+    #[error("the disk is nearly full")]
+    Full,
+    #[error("no majority of gateway nodes stored it")]
+    NoMajority,
+    #[error("this node's disk failed, or the node is stopping")]
+    Failed,
+}
+
+/// A body that is being written. Dropped before `finish`, it is removed from all nodes.
+pub struct Upload {
+    pieces: mpsc::Sender<Piece>,
+    done: oneshot::Receiver<Result<StoredBody, UploadError>>,
+}
+
+enum Piece {
+    Data(Bytes),
+    End,
+}
+
+/// A body on the disks of a majority, before its element is stored. If it is dropped, the body remains until the sweep
+/// knows whether an element names it.
+pub struct StoredBody {
+    pub file: BodyFile,
+    is_kept: oneshot::Sender<bool>,
+}
+
+impl StoredBody {
+    /// Its element is in the log.
+    pub fn keep(self) {
+        let _stopped = self.is_kept.send(true).is_err();
+    }
+
+    /// Its element was rejected.
+    pub fn discard(self) {
+        let _stopped = self.is_kept.send(false).is_err();
+    }
+}
+
+impl Upload {
+    /// Waits while earlier data is being sent.
+    pub async fn write(&mut self, data: Bytes) -> Result<(), UploadError> {
+        match self.pieces.send(Piece::Data(data)).await {
+            Ok(()) => Ok(()),
+            Err(_ended) => Err(self.end().await.err().unwrap_or(UploadError::Failed)),
+        }
+    }
+
+    /// Resolves once everything that was written is on the disks of a majority.
+    pub async fn finish(mut self) -> Result<StoredBody, UploadError> {
+        let _ended = self.pieces.send(Piece::End).await.is_err();
+        self.end().await
+    }
+
+    async fn end(&mut self) -> Result<StoredBody, UploadError> {
+        (&mut self.done).await.unwrap_or(Err(UploadError::Failed))
+    }
+}
+
+/// An upload for [`run`].
+pub(super) struct UploadTask {
+    id: RequestId,
+    part: PartialBody,
+    expected: u64,
+    pieces: mpsc::Receiver<Piece>,
+    done: oneshot::Sender<Result<StoredBody, UploadError>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+pub(super) async fn begin(
+    shared: &Arc<BodiesShared>,
+    id: RequestId,
+    declared: Option<u64>,
+) -> Result<Upload, UploadError> {
+    let begun = try_begin(shared, id, declared.unwrap_or(0)).await;
+    if let Err(error) = &begun {
+        shared.stats.count(error.as_failure());
+    }
+    begun
+}
+
+async fn try_begin(shared: &Arc<BodiesShared>, id: RequestId, expected: u64) -> Result<Upload, UploadError> {
+    let permit = tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&shared.permits).acquire_owned());
+    let permit = permit.await.map_err(|_elapsed| UploadError::Busy)?.map_err(|_closed| UploadError::Failed)?;
+    let mut role = shared.store.role();
+    let _known = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0)).await.is_ok();
+    if !is_majority_possible(shared) {
+        return Err(UploadError::NoMajority);
+    }
+    let part = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed, expected)).await;
+    let part = part.map_err(|error| failed(&error))?;
+    let (pieces, pieces_out) = mpsc::channel(1);
+    let (done, done_out) = oneshot::channel();
+    let task = UploadTask { id, part, expected, pieces: pieces_out, done, _permit: permit };
+    shared.uploads.send(task).map_err(|_ended| UploadError::Failed)?;
+    Ok(Upload { pieces, done: done_out })
+}
+
+/// Runs an upload until the body is stored and its element's outcome is known.
+pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
+    let UploadTask { id, part, expected, pieces, done, _permit } = task;
+    let mut copies = BodyCopies::begin(&shared);
+    let failure = match receive(&mut copies, id, part, expected, pieces).await {
+        Ok(file) => {
+            let (is_kept, is_kept_out) = oneshot::channel();
+            let is_wanted = done.send(Ok(StoredBody { file, is_kept })).is_ok();
+            // If it is not known whether the element was stored, the body is kept for the sweep to decide.
+            if is_wanted && is_kept_out.await.unwrap_or(true) {
+                add(&shared.stats.stored);
+                let _late = tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards()).await.is_err();
+                return;
+            }
+            UploadFailure::NotStored
+        }
+        Err(error) => {
+            let _gone = done.send(Err(error.unwrap_or(UploadError::Failed))).is_err();
+            error.map_or(UploadFailure::Abandoned, UploadError::as_failure)
+        }
+    };
+    shared.stats.count(failure);
+    shared.release(id).await;
+    copies.discard(WriteCall::Discard { id }.encode()).await;
+}
+
+/// Writes data until the body is stored. `Err(None)`: the client abandoned it.
+async fn receive(
+    copies: &mut BodyCopies,
+    id: RequestId,
+    mut part: PartialBody,
+    expected: u64,
+    mut pieces: mpsc::Receiver<Piece>,
+) -> Result<BodyFile, Option<UploadError>> {
+    let mut buffer = WriteCall::part(id, 0, expected);
+    loop {
+        match tokio::time::timeout(FLUSH_INTERVAL, pieces.recv()).await {
+            Ok(Some(Piece::Data(mut data))) => {
+                while !data.is_empty() {
+                    let fits = (PART_HEAD_BYTES + PART_BYTES).saturating_sub(buffer.len()).min(data.len());
+                    buffer.extend_from_slice(&data.split_to(fits));
+                    if buffer.len() >= PART_HEAD_BYTES + PART_BYTES {
+                        part = write(copies, id, part, expected, &mut buffer).await?;
+                    }
+                }
+            }
+            Ok(Some(Piece::End)) => break,
+            Ok(None) => return Err(None),
+            Err(_elapsed) => part = write(copies, id, part, expected, &mut buffer).await?,
+        }
+    }
+    part = write(copies, id, part, expected, &mut buffer).await?;
+    finish(copies, id, part).await.map_err(Some)
+}
+
+/// Writes the buffered data, and prepares the buffer for the next part.
+async fn write(
+    copies: &mut BodyCopies,
+    id: RequestId,
+    mut part: PartialBody,
+    expected: u64,
+    buffer: &mut BytesMut,
+) -> Result<PartialBody, UploadError> {
+    let payload = std::mem::take(buffer).freeze();
+    let data = payload.slice(PART_HEAD_BYTES..);
+    let local = blocking(move || part.append(&data).map(|()| part));
+    let (written, ()) = tokio::join!(local, copies.send(&payload));
+    let part = written.map_err(|error| failed(&error))?;
+    if copies.majority(None) == Majority::Impossible {
+        return Err(copies.no_majority());
+    }
+    *buffer = WriteCall::part(id, part.written(), expected);
+    Ok(part)
+}
+
+async fn finish(copies: &mut BodyCopies, id: RequestId, part: PartialBody) -> Result<BodyFile, UploadError> {
+    let file = part.content();
+    let end = WriteCall::Finish { id, file }.encode();
+    let (finished, ()) = tokio::join!(blocking(move || part.finish()), copies.send(&end));
+    finished.map_err(|error| failed(&error))?;
+    if copies.reach_majority().await { Ok(file) } else { Err(copies.no_majority()) }
+}
+
+fn failed(error: &io::Error) -> UploadError {
+    if is_full(error) {
+        return UploadError::Full;
+    }
+    tracing::warn!(%error, "failed to write a request body: check the disk of the store's directory");
+    UploadError::Failed
+}
+
+impl UploadError {
+    fn as_failure(self) -> UploadFailure {
+        match self {
+            Self::Busy => UploadFailure::Busy,
+            Self::Full => UploadFailure::Full,
+            Self::NoMajority => UploadFailure::NotStored,
+            Self::Failed => UploadFailure::Failed,
+        }
+    }
+}
+
+/// Whether a majority of the voters has a body, or can still get it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Majority {
+    Reached,
+    Possible,
+    Impossible,
+}
+
+/// `stored`: nodes that have the body; `candidates`: names of nodes that may get it.
+fn majority(voters: &BTreeMap<u64, String>, stored: &BTreeSet<u64>, candidates: &BTreeSet<Arc<str>>) -> Majority {
+    let needed = voters.len() / 2 + 1;
+    let have = voters.keys().filter(|node| stored.contains(node)).count();
+    let may = voters.iter().filter(|(node, name)| stored.contains(node) || candidates.contains(name.as_str())).count();
+    if have >= needed {
+        Majority::Reached
+    } else if may >= needed {
+        Majority::Possible
+    } else {
+        Majority::Impossible
+    }
+}
+
+/// Whether a majority could store a new upload if all listed peers are up.
+fn is_majority_possible(shared: &BodiesShared) -> bool {
+    let peers = shared.others().into_iter().map(|peer| peer.name);
+    let candidates = peers.filter(|_| shared.client.is_some()).chain([Arc::clone(&shared.name)]).collect();
+    majority(&shared.store.voters(), &BTreeSet::new(), &candidates) != Majority::Impossible
+}
+
+/// The copies of an upload on the peers.
+struct BodyCopies {
+    shared: Arc<BodiesShared>,
+    tasks: JoinSet<(SocketAddr, Option<WriteReply>)>,
+    open: BTreeMap<SocketAddr, BodyCopy>,
+    addresses: Vec<SocketAddr>,
+    stored: BTreeSet<u64>,
+    /// Whether a peer's disk is full.
+    is_full: bool,
+}
+
+struct BodyCopy {
+    name: Arc<str>,
+    parts: mpsc::Sender<Bytes>,
+    /// Whether the peer answered the last call.
+    answers: Arc<AtomicBool>,
+    task: AbortHandle,
+}
+
+impl BodyCopies {
+    /// Begins a copy on each listed peer.
+    fn begin(shared: &Arc<BodiesShared>) -> Self {
+        let mut copies = Self {
+            shared: Arc::clone(shared),
+            tasks: JoinSet::new(),
+            open: BTreeMap::new(),
+            addresses: Vec::new(),
+            stored: BTreeSet::new(),
+            is_full: false,
+        };
+        let Some(client) = &shared.client else { return copies };
+        for peer in shared.others() {
+            let (parts, out) = mpsc::channel(QUEUED_PARTS);
+            let answers = Arc::new(AtomicBool::new(false));
+            let (client, to, answer) = (client.clone(), peer.address, Arc::clone(&answers));
+            let task = copies.tasks.spawn(async move { (to, push(&client, to, out, &answer).await) });
+            copies.open.insert(to, BodyCopy { name: peer.name, parts, answers, task });
+            copies.addresses.push(to);
+        }
+        copies
+    }
+
+    fn no_majority(&self) -> UploadError {
+        if self.is_full { UploadError::Full } else { UploadError::NoMajority }
+    }
+
+    /// Gives a part, or the end, to each peer, and drops peers that lag too much.
+    async fn send(&mut self, payload: &Bytes) {
+        self.collect_ended();
+        let addresses: Vec<_> = self.open.keys().copied().collect();
+        for to in addresses {
+            let Some(copy) = self.open.get(&to) else { continue };
+            let timeout = match self.majority(Some(to)) {
+                Majority::Impossible => STALL_MAX,
+                Majority::Reached | Majority::Possible if copy.answers.load(Ordering::Relaxed) => LAG_MAX,
+                Majority::Reached | Majority::Possible => SILENT_LAG_MAX,
+            };
+            if !matches!(tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await, Ok(Ok(()))) {
+                tracing::debug!(peer = %copy.name, "peer is too slow for an upload; it will fetch the body later");
+                copy.task.abort();
+                self.open.remove(&to);
+            }
+        }
+        self.collect_ended();
+    }
+
+    /// After this node has stored the body: waits until a majority has it, or cannot get it any more.
+    async fn reach_majority(&mut self) -> bool {
+        self.stored.insert(self.shared.node());
+        // Each task has a timeout.
+        loop {
+            self.collect_ended();
+            match self.majority(None) {
+                Majority::Reached => return true,
+                Majority::Impossible => return false,
+                Majority::Possible => {}
+            }
+            match self.tasks.join_next().await {
+                Some(ended) => self.note(ended.ok()),
+                None => return false,
+            }
+        }
+    }
+
+    /// Waits for peers that still answer.
+    async fn finish_laggards(&mut self) {
+        self.open.values().filter(|copy| !copy.answers.load(Ordering::Relaxed)).for_each(|copy| copy.task.abort());
+        while self.tasks.join_next().await.is_some() {}
+    }
+
+    /// Removes the copies. Unreachable peers remove theirs in a sweep.
+    async fn discard(mut self, payload: Bytes) {
+        self.tasks.shutdown().await;
+        let Some(client) = &self.shared.client else { return };
+        let deadline = clock::now() + CALL_TIMEOUT;
+        let calls = self.addresses.iter().map(|to| client.call(*to, CallKind::BodyWrite, payload.clone(), deadline));
+        futures::future::join_all(calls).await;
+    }
+
+    /// `without`: as if this peer did not get the body.
+    fn majority(&self, without: Option<SocketAddr>) -> Majority {
+        let open = self.open.iter().filter(|(to, _)| Some(**to) != without);
+        let mut candidates: BTreeSet<Arc<str>> = open.map(|(_, copy)| Arc::clone(&copy.name)).collect();
+        let voters = self.shared.store.voters();
+        // The voter with this node's name may be its former disk.
+        if voters.contains_key(&self.shared.node()) {
+            candidates.insert(Arc::clone(&self.shared.name));
+        }
+        majority(&voters, &self.stored, &candidates)
+    }
+
+    fn collect_ended(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.note(ended.ok());
+        }
+    }
+
+    fn note(&mut self, ended: Option<(SocketAddr, Option<WriteReply>)>) {
+        let Some((from, reply)) = ended else { return };
+        self.open.remove(&from);
+        match reply {
+            Some(WriteReply::Done { node }) => {
+                self.stored.insert(node);
+            }
+            Some(WriteReply::Full) => self.is_full = true,
+            Some(WriteReply::Unknown) | None => {}
+        }
+    }
+}
+
+/// Sends parts in order. Returns the reply to the end of the body, or the first rejection.
+async fn push(
+    client: &PeerClient,
+    to: SocketAddr,
+    mut parts: mpsc::Receiver<Bytes>,
+    answers: &AtomicBool,
+) -> Option<WriteReply> {
+    while let Some(part) = parts.recv().await {
+        let is_end = wire::is_finish(&part);
+        let (stall, call) = if is_end { (FINISH_TIMEOUT, FINISH_TIMEOUT) } else { (STALL_MAX, CALL_TIMEOUT) };
+        let reply = tokio::time::timeout(stall, push_part(client, to, part, call, answers)).await.ok()?;
+        if is_end || !matches!(reply, Some(WriteReply::Done { .. })) {
+            return reply;
+        }
+    }
+    None
+}
+
+/// Repeats the call until it is answered, as parts may arrive twice.
+async fn push_part(
+    client: &PeerClient,
+    to: SocketAddr,
+    part: Bytes,
+    timeout: Duration,
+    answers: &AtomicBool,
+) -> Option<WriteReply> {
+    loop {
+        let called = client.call(to, CallKind::BodyWrite, part.clone(), clock::now() + timeout).await;
+        answers.store(called.is_ok(), Ordering::Relaxed);
+        match called {
+            Ok(answer) => return WriteReply::decode(answer).ok(),
+            Err(CallError::Failed(failure)) => {
+                tracing::debug!(%to, %failure, "peer failed to store a body");
+                return None;
+            }
+            Err(_unanswered) => tokio::time::sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(voters: &[(u64, &str)], stored: &[u64], candidates: &[&str], expected: Majority) {
+        let voters = voters.iter().map(|(node, name)| (*node, (*name).to_owned())).collect();
+        let candidates = candidates.iter().map(|name| Arc::from(*name)).collect();
+        assert_eq!(majority(&voters, &stored.iter().copied().collect(), &candidates), expected);
+    }
+
+    #[test]
+    fn a_majority_of_voters_must_have_the_body() {
+        const ONE: &[(u64, &str)] = &[(1, "a")];
+        const TWO: &[(u64, &str)] = &[(1, "a"), (2, "b")];
+        const THREE: &[(u64, &str)] = &[(1, "a"), (2, "b"), (3, "c")];
+        check(ONE, &[], &["a"], Majority::Possible);
+        check(ONE, &[1], &[], Majority::Reached);
+        check(TWO, &[1], &["b"], Majority::Possible);
+        check(TWO, &[1], &[], Majority::Impossible);
+        check(TWO, &[1, 2], &[], Majority::Reached);
+        check(THREE, &[1], &["c"], Majority::Possible);
+        check(THREE, &[1, 3], &[], Majority::Reached);
+        check(THREE, &[1], &[], Majority::Impossible);
+        // Node 9 is no voter, whatever its name.
+        check(THREE, &[1, 9], &[], Majority::Impossible);
+        check(THREE, &[1, 9], &["b"], Majority::Possible);
+        // The voters are not known yet.
+        check(&[], &[1], &["b"], Majority::Impossible);
+    }
+}

@@ -1,0 +1,214 @@
+//! When this node asks for votes.
+//!
+//! This replaces openraft's election timer, which draws a node's timeout once per process and checks it at fixed ticks:
+//! two followers with close timeouts then collided in one election after the other. Here every timeout is drawn anew.
+//! And of two candidates, the one with more of the log goes first: the other cannot win, and each of its attempts takes
+//! a term in which the first one cannot win either.
+
+use std::time::Duration;
+
+use openraft::raft::{VoteRequest, VoteResponse};
+use parking_lot::Mutex;
+use rand::RngCore;
+use slimfaas_runtime::clock::{self, Instant};
+use tokio::sync::Notify;
+
+use super::proposer::StoreContext;
+use super::types::{Entropy, LogId};
+
+/// A node rejects vote requests for this long after its last contact with a leader. Three and a half heartbeats
+/// tolerate a disk sync of 250 ms.
+pub(super) const LEASE: Duration = Duration::from_millis(350);
+
+/// Peers had their last contact with the leader at almost the same time.
+const LEASE_MARGIN: Duration = Duration::from_millis(20);
+
+/// Timeouts are spread over this range. A vote takes two syncs and a round trip, a small part of it.
+const TIMEOUT_SPREAD: Duration = Duration::from_millis(250);
+
+/// The least time for votes to arrive before the next attempt.
+const VOTE_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// A timer that fires this late means that the process was suspended, and received no heartbeats. The election timeout
+/// starts again.
+const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
+
+/// What calls with peers revealed about leaders and candidates.
+#[derive(Default)]
+pub(super) struct ElectionState {
+    /// Last contact with a leader, or with a candidate that will be one.
+    leader_seen: Mutex<Option<Instant>>,
+    /// When a peer turned out to have more of the log.
+    behind: Mutex<Option<Instant>>,
+    /// Notified when a candidate has less of the log.
+    ahead: Notify,
+}
+
+impl ElectionState {
+    pub(super) fn saw_leader(&self) {
+        *self.leader_seen.lock() = Some(clock::now());
+    }
+
+    fn leader_since(&self, since: Instant) -> Option<Instant> {
+        self.leader_seen.lock().filter(|seen| *seen > since)
+    }
+
+    fn is_lease_over(&self) -> bool {
+        self.leader_seen.lock().is_none_or(|seen| clock::now().saturating_duration_since(seen) > LEASE)
+    }
+
+    /// Before this node answers a vote request. If it will grant the vote, it does not become a candidate while that is
+    /// being written.
+    pub(super) fn before_vote(&self, request: &VoteRequest<u64>, last: Option<LogId>) {
+        if self.is_lease_over() && request.last_log_id >= last {
+            self.saw_leader();
+        }
+    }
+
+    /// After this node has answered a vote request.
+    pub(super) fn after_vote(&self, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
+        if response.vote_granted {
+            self.saw_leader();
+        } else if response.last_log_id > request.last_log_id && self.is_lease_over() {
+            self.ahead.notify_one();
+        }
+    }
+
+    /// A peer has answered this node's vote request.
+    pub(super) fn on_response(&self, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
+        if response.vote_granted {
+            return;
+        }
+        if response.last_log_id > request.last_log_id {
+            *self.behind.lock() = Some(clock::now());
+        } else if response.last_log_id < request.last_log_id && !response.vote.is_committed() {
+            // The peer is a candidate in this term or a later one.
+            self.ahead.notify_one();
+        }
+    }
+
+    fn is_behind_since(&self, since: Instant) -> bool {
+        self.behind.lock().is_some_and(|behind| behind >= since)
+    }
+}
+
+/// What the present timeout started with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ElectionPhase {
+    /// Contact with a leader.
+    Following,
+    /// This node's vote requests.
+    Candidate,
+}
+
+fn election_timeout(phase: ElectionPhase, random: u64) -> Duration {
+    let spread = u64::try_from(TIMEOUT_SPREAD.as_micros()).expect("less than a second");
+    let base = match phase {
+        ElectionPhase::Following => LEASE + LEASE_MARGIN,
+        ElectionPhase::Candidate => VOTE_TIMEOUT,
+    };
+    base + Duration::from_micros(random % spread)
+}
+
+/// Triggers elections while there is no contact with a leader. Returns when Raft has ended.
+pub(super) async fn run(context: StoreContext) {
+    let (raft, node) = (&context.raft, context.links.node);
+    let state = &context.links.elections;
+    let mut server = raft.server_metrics();
+    let (mut since, mut phase) = (clock::now(), ElectionPhase::Following);
+    loop {
+        if server.wait_for(|now| now.current_leader != Some(node)).await.is_err() {
+            return;
+        }
+        let mut until = since + election_timeout(phase, Entropy.next_u64());
+        let is_ahead = tokio::select! {
+            biased;
+            () = state.ahead.notified() => true,
+            () = tokio::time::sleep_until(until) => false,
+        };
+        if phase == ElectionPhase::Candidate && !is_ahead && state.is_behind_since(since) {
+            // Leaves the peer with more of the log time to win.
+            until += VOTE_TIMEOUT + TIMEOUT_SPREAD;
+            tokio::time::sleep_until(until).await;
+        }
+        let now = clock::now();
+        let was_suspended = now > until + SUSPENDED_AFTER;
+        // The candidate was rejected before there was a leader.
+        let is_outdated = is_ahead && !state.is_lease_over();
+        let is_voter = || server.borrow().membership_config.voter_ids().any(|voter| voter == node);
+        if let Some(seen) = state.leader_since(since) {
+            (since, phase) = (seen, ElectionPhase::Following);
+        } else if was_suspended || is_outdated || !is_voter() || context.leads() {
+            (since, phase) = (now, ElectionPhase::Following);
+        } else {
+            (since, phase) = (now, ElectionPhase::Candidate);
+            if raft.trigger().elect().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use openraft::{CommittedLeaderId, Vote};
+
+    use super::*;
+
+    #[test]
+    fn timeouts_outlast_the_lease() {
+        for random in [0, 1, 12_345_678, u64::MAX] {
+            let first = election_timeout(ElectionPhase::Following, random);
+            assert!(first > LEASE && first < LEASE + LEASE_MARGIN + TIMEOUT_SPREAD, "{first:?}");
+            assert!(election_timeout(ElectionPhase::Candidate, random) >= VOTE_TIMEOUT);
+        }
+        assert_ne!(election_timeout(ElectionPhase::Candidate, 1000), election_timeout(ElectionPhase::Candidate, 2000));
+    }
+
+    fn log(index: u64) -> Option<LogId> {
+        Some(LogId::new(CommittedLeaderId::new(1, 1), index))
+    }
+
+    /// What the state has noted: a leader, being behind, being ahead.
+    fn noted(state: &ElectionState) -> (bool, bool, bool) {
+        let ahead = state.ahead.notified().now_or_never().is_some();
+        (state.leader_seen.lock().is_some(), state.behind.lock().is_some(), ahead)
+    }
+
+    #[test]
+    fn the_candidate_with_more_of_the_log_goes_first() {
+        let request = |last| VoteRequest::new(Vote::new(3, 1), log(last));
+        let response = |last, granted| VoteResponse::new(Vote::new(3, 2), log(last), granted);
+        let asked = |mine, theirs, granted| {
+            let state = ElectionState::default();
+            state.after_vote(&request(theirs), &response(mine, granted));
+            noted(&state)
+        };
+        assert_eq!(asked(5, 5, true), (true, false, false));
+        assert_eq!(asked(6, 5, false), (false, false, true));
+        assert_eq!(asked(5, 5, false), (false, false, false));
+        let asks = |mine, theirs, granted| {
+            let state = ElectionState::default();
+            state.on_response(&request(mine), &response(theirs, granted));
+            noted(&state)
+        };
+        assert_eq!(asks(5, 5, true), (false, false, false));
+        assert_eq!(asks(5, 6, false), (false, true, false));
+        assert_eq!(asks(6, 5, false), (false, false, true));
+        assert_eq!(asks(5, 5, false), (false, false, false));
+    }
+
+    #[test]
+    fn does_not_compete_with_a_candidate_that_it_votes_for() {
+        let request = VoteRequest::new(Vote::new(3, 1), log(5));
+        let state = ElectionState::default();
+        state.before_vote(&request, log(6));
+        assert_eq!(noted(&state), (false, false, false));
+        state.before_vote(&request, log(5));
+        assert_eq!(noted(&state), (true, false, false));
+        // Rejected because of the lease, not because of the log.
+        state.after_vote(&request, &VoteResponse::new(Vote::new(3, 2), log(6), false));
+        assert_eq!(noted(&state), (true, false, false));
+    }
+}

@@ -1,0 +1,372 @@
+//! The way of a command into the log.
+//!
+//! On every node, [`run`] gathers pending commands into a batch and sends it to the leader until its outcome is known.
+//! On the leader, [`run_sequencer`] gathers the batches of all nodes into one log entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::Raft;
+use slimfaas_model::codec::{Codec, Reader};
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::workers::{self, wait_or_pending};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::links::{PeerLinks, RaftCallError, kind};
+use super::shared::StoreShared;
+use super::types::{EntryContent, Types};
+use crate::StoreError;
+use crate::state::entry::{Batch, BatchReply, encode_entry};
+use crate::state::queue::command::{Command, Reply};
+use crate::state::queue::element::PeerRun;
+
+/// Commands that wait for a batch.
+pub(super) const PROPOSALS_MAX: usize = 8192;
+
+/// Batches that the leader has not answered yet.
+const BATCHES_IN_FLIGHT: usize = 2;
+
+const BATCH_COMMANDS: usize = 1024;
+const BATCH_BYTES: usize = 1 << 20;
+
+/// After this time the leader may be another node.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Between two attempts while the leader stays the same.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Log entries that were given to Raft and are not applied yet. With one, everything that arrives while the disks work
+/// joins the next entry. With two, entries were half as large, which cost more than the idle time between them.
+const ENTRIES_IN_FLIGHT: usize = 1;
+
+/// An entry ends after the batch that exceeds this.
+const ENTRY_BYTES: usize = 1 << 20;
+
+/// Batches that wait on the leader, from all nodes; each has about 1 MiB at most.
+pub(super) const SUBMISSIONS_MAX: usize = 64;
+
+pub(super) struct Proposal {
+    pub(super) command: Command,
+    pub(super) state: Arc<ProposalState>,
+    pub(super) deadline: Instant,
+    pub(super) done: oneshot::Sender<Result<Reply, StoreError>>,
+}
+
+/// Whether a command was sent, or abandoned by its proposer before that.
+#[derive(Default)]
+pub(super) struct ProposalState(AtomicU8);
+
+impl ProposalState {
+    const SENT: u8 = 1;
+    const ABANDONED: u8 = 2;
+
+    /// False: it was abandoned, and must not be sent.
+    fn send(&self) -> bool {
+        self.0.compare_exchange(0, Self::SENT, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    /// False: it was sent, and may be applied.
+    pub(super) fn abandon(&self) -> bool {
+        self.0.compare_exchange(0, Self::ABANDONED, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+}
+
+/// What the store's workers share.
+#[derive(Clone)]
+pub(super) struct StoreContext {
+    pub(super) raft: Raft<Types>,
+    pub(super) links: Arc<PeerLinks>,
+    pub(super) shared: Arc<StoreShared>,
+    pub(super) sequencer: mpsc::Sender<Submission>,
+}
+
+/// The outcome of sending a batch to the leader once.
+enum ProposeAttempt {
+    Answered(BatchReply),
+    NotAccepted,
+    /// The version of the leader does not know one of its commands.
+    Unsupported,
+    Unknown,
+}
+
+impl StoreContext {
+    /// Whether this node leads, as far as it knows.
+    pub(super) fn leads(&self) -> bool {
+        self.raft.metrics().borrow().current_leader == Some(self.links.node)
+    }
+
+    /// The leader's id and name, if known.
+    pub(super) fn leader(&self) -> Option<(u64, String)> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let leader = metrics.current_leader?;
+        let name = metrics.membership_config.membership().get_node(&leader)?.name.clone();
+        Some((leader, name))
+    }
+
+    /// The voters that this node knows, with their names.
+    pub(super) fn voters(&self) -> BTreeMap<u64, String> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let members = metrics.membership_config.membership();
+        let name = |id| members.get_node(&id).map(|member| member.name.clone()).unwrap_or_default();
+        members.voter_ids().map(|id| (id, name(id))).collect()
+    }
+
+    /// Has a batch applied, or reports what is known of it at the deadline.
+    async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
+        let mut was_sent = false;
+        loop {
+            match self.attempt(batch, deadline).await {
+                // An earlier attempt without an answer may have been applied before this process was declared dead.
+                ProposeAttempt::Answered(BatchReply::NotUp) if was_sent => return Err(StoreError::Unknown),
+                ProposeAttempt::Answered(reply) => return Ok(reply),
+                ProposeAttempt::Unsupported if was_sent => return Err(StoreError::Unknown),
+                ProposeAttempt::Unsupported => return Err(StoreError::NotAccepted),
+                ProposeAttempt::NotAccepted => {}
+                ProposeAttempt::Unknown => was_sent = true,
+            }
+            if clock::now() >= deadline {
+                return Err(if was_sent { StoreError::Unknown } else { StoreError::NotAccepted });
+            }
+            if self.shared.failure.borrow().is_some() {
+                return Err(if was_sent { StoreError::Unknown } else { StoreError::Stopped });
+            }
+            self.pause(deadline).await;
+        }
+    }
+
+    async fn attempt(&self, batch: &Bytes, deadline: Instant) -> ProposeAttempt {
+        let Some((leader, name)) = self.leader() else { return ProposeAttempt::NotAccepted };
+        let left = deadline.saturating_duration_since(clock::now()).min(ATTEMPT_TIMEOUT);
+        if leader == self.links.node {
+            let Some(reply) = self.submit(batch.clone()) else { return ProposeAttempt::NotAccepted };
+            return match tokio::time::timeout(left, reply).await {
+                Ok(Ok(reply)) => ProposeAttempt::Answered(reply),
+                _ => ProposeAttempt::Unknown,
+            };
+        }
+        match self.links.call(leader, &name, kind::PROPOSE, batch, left).await {
+            Ok(answer) => match BatchReply::read(&mut Reader::new(answer)) {
+                Ok(reply) => ProposeAttempt::Answered(reply),
+                Err(_malformed) => ProposeAttempt::Unknown,
+            },
+            Err(RaftCallError::NotServed(_)) => ProposeAttempt::NotAccepted,
+            Err(RaftCallError::Unsupported(_)) => ProposeAttempt::Unsupported,
+            Err(RaftCallError::Unknown(_) | RaftCallError::Failed(_)) => ProposeAttempt::Unknown,
+        }
+    }
+
+    /// On the leader: queues a batch for the log. `None`: too many are queued.
+    pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<BatchReply>> {
+        let (done, reply) = oneshot::channel();
+        self.sequencer.try_send(Submission { batch, done }).is_ok().then_some(reply)
+    }
+
+    /// Waits for another leader, or a little while.
+    async fn pause(&self, deadline: Instant) {
+        let mut metrics = self.raft.server_metrics();
+        let before = metrics.borrow_and_update().current_leader;
+        let until = deadline.min(clock::now() + RETRY_INTERVAL);
+        let changed = wait_or_pending(&mut metrics, |now| now.current_leader != before);
+        let _same = tokio::time::timeout_at(until, changed).await.is_err();
+    }
+
+    /// Has a command applied that may be applied twice: for the node's own needs.
+    pub(super) async fn command(&self, command: Command, timeout: Duration) -> Result<Reply, StoreError> {
+        let from = *self.shared.me.borrow();
+        let batch = Batch { from, number: 0, settled: 0, commands: vec![command] }.encode();
+        match self.settle(&batch, clock::now() + timeout).await? {
+            BatchReply::Applied(replies) => replies.first().copied().ok_or(StoreError::Unknown),
+            BatchReply::NotUp | BatchReply::Settled => Err(StoreError::NotAccepted),
+        }
+    }
+}
+
+/// The numbers of this process's batches. They start again with each of its incarnations.
+struct ProposerSession {
+    from: PeerRun,
+    next: u64,
+    in_flight: BTreeSet<u64>,
+}
+
+pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Proposal>) {
+    let mut peers = context.shared.peers.subscribe();
+    let mut session = ProposerSession::new(*context.shared.me.borrow());
+    let mut batches: JoinSet<(PeerRun, u64)> = JoinSet::new();
+    loop {
+        while batches.len() >= BATCHES_IN_FLIGHT {
+            session.end(batches.join_next().await);
+        }
+        // Completed batches first: the next one reports them as settled.
+        let first = tokio::select! {
+            biased;
+            Some(ended) = batches.join_next() => {
+                session.end(Some(ended));
+                continue;
+            }
+            first = waiting.recv() => first,
+        };
+        let Some(first) = first else { return };
+        if !wait_until_up(&context, &mut peers, first.deadline).await {
+            let _gone = first.done.send(Err(StoreError::NotAccepted)).is_err();
+            continue;
+        }
+        let proposals = gather(first, &mut waiting);
+        if proposals.is_empty() {
+            continue;
+        }
+        let (batch, waiters) = session.begin(*context.shared.me.borrow(), proposals);
+        let (context, from, number) = (context.clone(), batch.from, batch.number);
+        batches.spawn(async move {
+            send(&context, batch, waiters).await;
+            (from, number)
+        });
+    }
+}
+
+impl ProposerSession {
+    fn new(from: PeerRun) -> Self {
+        Self { from, next: 1, in_flight: BTreeSet::new() }
+    }
+
+    fn begin(&mut self, me: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
+        if self.from != me {
+            *self = Self::new(me);
+        }
+        let number = self.next;
+        self.next += 1;
+        self.in_flight.insert(number);
+        let settled = self.in_flight.first().copied().unwrap_or(number);
+        let (commands, waiters) =
+            proposals.into_iter().map(|proposal| (proposal.command, (proposal.deadline, proposal.done))).unzip();
+        (Batch { from: me, number, settled, commands }, waiters)
+    }
+
+    fn end(&mut self, ended: Option<Result<(PeerRun, u64), tokio::task::JoinError>>) {
+        if let Some((from, number)) = ended.and_then(workers::unless_panicked)
+            && from == self.from
+        {
+            self.in_flight.remove(&number);
+        }
+    }
+}
+
+type Waiter = (Instant, oneshot::Sender<Result<Reply, StoreError>>);
+
+fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>) -> Vec<Proposal> {
+    let mut size = 0;
+    let mut proposals = Vec::new();
+    let mut next = Some(first);
+    while let Some(proposal) = next {
+        if proposal.state.send() {
+            size += proposal.command.size_hint();
+            proposals.push(proposal);
+        }
+        if size >= BATCH_BYTES || proposals.len() >= BATCH_COMMANDS {
+            break;
+        }
+        next = waiting.try_recv().ok();
+    }
+    proposals
+}
+
+/// The state machine accepts batches only from processes that are registered in it.
+async fn wait_until_up(context: &StoreContext, peers: &mut watch::Receiver<Arc<[PeerRun]>>, deadline: Instant) -> bool {
+    let known = peers.wait_for(|peers| peers.contains(&context.shared.me.borrow()));
+    matches!(tokio::time::timeout_at(deadline, known).await, Ok(Ok(_)))
+}
+
+async fn send(context: &StoreContext, batch: Batch, waiters: Vec<Waiter>) {
+    let deadline = waiters.iter().map(|(deadline, _)| *deadline).max().unwrap_or_else(clock::now);
+    let result = match context.settle(&batch.encode(), deadline).await {
+        Ok(BatchReply::Applied(replies)) => Ok(replies),
+        Ok(BatchReply::NotUp) => Err(StoreError::NotAccepted),
+        Ok(BatchReply::Settled) => Err(StoreError::Unknown),
+        Err(error) => Err(error),
+    };
+    let mut replies = result.as_ref().map(|replies| replies.iter()).unwrap_or_default();
+    for (_, done) in waiters {
+        let reply = match &result {
+            Ok(_) => replies.next().copied().ok_or(StoreError::Unknown),
+            Err(error) => Err(error.clone()),
+        };
+        let _gone = done.send(reply).is_err();
+    }
+}
+
+/// A batch for the leader's log.
+pub(super) struct Submission {
+    batch: Bytes,
+    /// Dropped if the outcome is unknown.
+    done: oneshot::Sender<BatchReply>,
+}
+
+/// Gives batches to Raft. Runs on every node; only the leader gets any.
+pub(super) async fn run_sequencer(
+    raft: Raft<Types>,
+    shared: Arc<StoreShared>,
+    mut waiting: mpsc::Receiver<Submission>,
+) {
+    let mut entries: JoinSet<()> = JoinSet::new();
+    loop {
+        // Before receiving, so that what arrives meanwhile joins the next entry.
+        while entries.len() >= ENTRIES_IN_FLIGHT {
+            let _ended = entries.join_next().await;
+        }
+        let Some(first) = waiting.recv().await else { return };
+        let submissions = gather_submissions(first, &mut waiting);
+        if submissions.is_empty() {
+            continue;
+        }
+        let (batches, done): (Vec<_>, Vec<_>) = submissions.into_iter().map(|next| (next.batch, next.done)).unzip();
+        let content = EntryContent(encode_entry(shared.time_ms(), &batches));
+        let Ok(written) = raft.client_write_ff(content).await else { return };
+        let leadership_ended = leadership_end(raft.clone());
+        entries.spawn(async move {
+            tokio::select! {
+                biased;
+                written = written => {
+                    let Ok(Ok(response)) = written else { return };
+                    for (done, reply) in done.into_iter().zip(response.data.0) {
+                        let _gone = done.send(reply).is_err();
+                    }
+                }
+                // openraft may never answer for an entry of a former leadership.
+                () = leadership_ended => {}
+            }
+        });
+    }
+}
+
+fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
+    let mut size = 0;
+    let mut submissions = Vec::new();
+    let mut next = Some(first);
+    while let Some(submission) = next {
+        // A proposer that timed out submits the batch again.
+        if !submission.done.is_closed() {
+            size += submission.batch.len();
+            submissions.push(submission);
+        }
+        if size >= ENTRY_BYTES {
+            break;
+        }
+        next = waiting.try_recv().ok();
+    }
+    submissions
+}
+
+/// Resolves when this node's present leadership is over, even if it leads again.
+fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
+    let mut metrics = raft.server_metrics();
+    let term = metrics.borrow().vote.leader_id.term;
+    async move {
+        let changed = metrics.wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
+        let _changed_or_ended = changed.await.is_ok();
+    }
+}

@@ -1,0 +1,311 @@
+//! The replicated state: the queue, the jobs, the functions' API documents, and the batches that were applied, so that none
+//! is applied twice.
+//!
+//! Everything in this directory is pure: each gateway applies the same log entries and gets the same rows in the ordered tables
+//! of [`tables::Tables`], which `store` implements over its database.
+//!
+//! Reading order: `codec` and `tables`, `entry`, `queue`, `jobs`, `documents`, `snapshot`.
+
+pub mod documents;
+pub mod entry;
+pub mod jobs;
+pub mod queue;
+pub mod snapshot;
+pub mod tables;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, fixed, record};
+
+use crate::state::entry::{Batch, BatchReply, decode_entry};
+use crate::state::jobs::plan::JobRegistry;
+use crate::state::queue::command::{Command, Reply, StateEffect};
+use crate::state::queue::plan::{Queue, element};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair};
+
+/// The number of the row with a node's [`PeerSession`]; batches count from 1.
+const SESSION: u64 = 0;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ReplicatedState {
+    pub queue: Queue,
+    pub jobs: JobRegistry,
+    sessions: BTreeMap<u64, PeerSession>,
+}
+
+record! {
+    /// The progress of a node's process with its batches.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct PeerSession {
+        incarnation: u64 as fixed,
+        /// Replies to batches below this number are no longer kept: the process has them.
+        settled: u64,
+    }
+}
+
+impl ReplicatedState {
+    pub fn load(tables: &impl TableReader) -> Result<Self> {
+        let mut state =
+            Self { queue: Queue::load(tables)?, jobs: JobRegistry::load(tables)?, sessions: BTreeMap::new() };
+        for row in tables.scan(StateTable::Replies, &[]) {
+            let (key, value) = row?;
+            let corrupt = || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
+            let (node, number) = unpair(&key).ok_or_else(corrupt)?;
+            if number == SESSION {
+                state.sessions.insert(node, decode(StateTable::Replies, &key, value)?);
+            }
+        }
+        Ok(state)
+    }
+
+    /// Applies the log entry with this index and content.
+    pub fn apply<T: Tables>(
+        &mut self,
+        index: u64,
+        content: Bytes,
+        tables: &mut T,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Vec<BatchReply>> {
+        let (now_ms, batches) = decode_entry(content).map_err(TableError::undecodable_entry(index))?;
+        self.queue.advance(now_ms);
+        let mut replies = Vec::with_capacity(batches.len());
+        for mut batch in batches {
+            for command in &mut batch.commands {
+                if let Command::Enqueue(enqueue) = command {
+                    enqueue.place.entry = index;
+                }
+            }
+            let already = effects.len();
+            replies.push(self.apply_batch(batch, tables, effects)?);
+            let gone = effects[already..].iter().filter_map(|effect| match effect {
+                StateEffect::PeerGone(run) => Some(run.node),
+                _ => None,
+            });
+            gone.collect::<Vec<_>>().into_iter().try_for_each(|node| self.end_session(tables, node))?;
+        }
+        Ok(replies)
+    }
+
+    /// Writes the changes in memory. To be called at the end of each entry.
+    pub fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
+        self.queue.save(tables)
+    }
+
+    fn apply_batch<T: Tables>(
+        &mut self,
+        batch: Batch,
+        tables: &mut T,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<BatchReply> {
+        if batch.number == 0 {
+            return Ok(BatchReply::Applied(self.apply_commands(batch, tables, effects)?));
+        }
+        if !self.queue.is_up(batch.from) {
+            return Ok(BatchReply::NotUp);
+        }
+        let (node, number, settled) = (batch.from.node, batch.number, batch.settled);
+        self.begin_session(tables, &batch)?;
+        if self.sessions.get(&node).is_some_and(|session| number < session.settled) {
+            return Ok(BatchReply::Settled);
+        }
+        let key = pair(node, number);
+        if let Some(replies) = tables.decoded(StateTable::Replies, &key)? {
+            cov_mark::hit!(batch_is_not_applied_twice);
+            return Ok(BatchReply::Applied(replies));
+        }
+        let replies = self.apply_commands(batch, tables, effects)?;
+        tables.put(StateTable::Replies, &key, &replies.to_row())?;
+        self.settle(tables, node, settled)?;
+        Ok(BatchReply::Applied(replies))
+    }
+
+    fn apply_commands<T: Tables>(
+        &mut self,
+        batch: Batch,
+        tables: &mut T,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Vec<Reply>> {
+        let now_ms = self.queue.clock_ms();
+        let apply = |command| match command {
+            Command::Job(command) => self.jobs.apply(command, now_ms, tables),
+            Command::Document(command) => documents::apply(command, tables),
+            Command::Clock { now_ms: corrected_ms, since_ms } => {
+                self.jobs.correct_schedules(corrected_ms, since_ms, tables)?;
+                self.queue.apply(command, tables, effects)
+            }
+            command => self.queue.apply(command, tables, effects),
+        };
+        batch.commands.into_iter().map(apply).collect()
+    }
+
+    /// Starts a session unless it exists: a new process of a node counts its batches from 1 again.
+    fn begin_session(&mut self, tables: &mut impl Tables, batch: &Batch) -> Result<()> {
+        let incarnation = batch.from.incarnation;
+        if self.sessions.get(&batch.from.node).is_some_and(|session| session.incarnation == incarnation) {
+            return Ok(());
+        }
+        self.end_session(tables, batch.from.node)?;
+        let session = PeerSession { incarnation, settled: 0 };
+        self.sessions.insert(batch.from.node, session);
+        tables.put(StateTable::Replies, &pair(batch.from.node, SESSION), &session.to_row())
+    }
+
+    fn end_session(&mut self, tables: &mut impl Tables, node: u64) -> Result<()> {
+        self.sessions.remove(&node);
+        self.drop_replies(tables, node, SESSION, u64::MAX)
+    }
+
+    /// Deletes replies that the process has received.
+    fn settle(&mut self, tables: &mut impl Tables, node: u64, settled: u64) -> Result<()> {
+        let Some(session) = self.sessions.get_mut(&node).filter(|session| session.settled < settled) else {
+            return Ok(());
+        };
+        session.settled = settled;
+        let row = session.to_row();
+        tables.put(StateTable::Replies, &pair(node, SESSION), &row)?;
+        self.drop_replies(tables, node, SESSION + 1, settled)
+    }
+
+    fn drop_replies(&self, tables: &mut impl Tables, node: u64, from: u64, below: u64) -> Result<()> {
+        while let Some((key, _)) = tables.first(StateTable::Replies, &pair(node, from))? {
+            if !unpair(&key).is_some_and(|(of, number)| of == node && number < below) {
+                break;
+            }
+            tables.remove(StateTable::Replies, &key)?;
+        }
+        Ok(())
+    }
+}
+
+/// Copies those requests of an entry that are still needed to a table, before the entry is purged.
+pub fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
+    let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
+    for command in batches.into_iter().flat_map(|batch| batch.commands) {
+        let Command::Enqueue(enqueue) = command else { continue };
+        let Some(element) = element(tables, enqueue.id)? else { continue };
+        // A batch that was proposed twice is in two entries; its elements name the first.
+        if element.request.entry == index {
+            tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod format_tests;
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::function::FunctionId;
+    use slimfaas_model::id::RequestId;
+
+    use super::*;
+    use crate::state::entry::encode_entry;
+    use crate::state::queue::command::Enqueue;
+    use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestLocation};
+    use crate::state::queue::plan;
+    use crate::state::tables::tests::MemoryTables;
+
+    const ME: PeerRun = PeerRun { node: 5, incarnation: 1 };
+
+    #[derive(Default)]
+    struct Machine {
+        state: ReplicatedState,
+        tables: MemoryTables,
+        last: u64,
+    }
+
+    impl Machine {
+        fn apply(&mut self, from: PeerRun, number: u64, settled: u64, commands: Vec<Command>) -> BatchReply {
+            let batch = Batch { from, number, settled, commands };
+            let entry = encode_entry(0, &[batch.encode()]);
+            self.last += 1;
+            self.tables.entries.insert(self.last, entry.clone());
+            let replies = self.state.apply(self.last, entry, &mut self.tables, &mut Vec::new()).unwrap();
+            self.state.save(&mut self.tables).unwrap();
+            assert_eq!(ReplicatedState::load(&self.tables).unwrap(), self.state);
+            replies[0].clone()
+        }
+    }
+
+    fn enqueue(number: u8) -> Command {
+        let policy = Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() };
+        let function = FunctionId::new("demo", "a");
+        let (request, place) = (vec![number; 10].into(), RequestLocation::default());
+        Command::Enqueue(Enqueue { id: RequestId([number; 16]), function, policy, request, place, body_file: None })
+    }
+
+    fn done() -> BatchReply {
+        BatchReply::Applied(vec![Reply::Done])
+    }
+
+    #[test]
+    fn applies_a_repeated_batch_once() {
+        cov_mark::check!(batch_is_not_applied_twice);
+        let mut machine = Machine::default();
+        let function = FunctionId::new("demo", "a");
+        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }]);
+        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
+        let end = AttemptEnd::Status(200);
+        let complete = Command::Complete { element: RequestId([1; 16]), attempt: 1, end };
+        assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
+        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
+        assert_eq!(machine.state.queue.totals(), (0, 0), "the element was not stored again");
+        assert_eq!(machine.apply(ME, 3, 3, vec![enqueue(2)]), done());
+        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), BatchReply::Settled);
+        assert_eq!(machine.tables.count(StateTable::Replies), 2, "the session, and what is not settled");
+    }
+
+    /// A node that took them for corruption would set aside an intact store.
+    #[test]
+    fn commands_of_another_version_are_no_corruption() {
+        let mut machine = Machine::default();
+        let mut batch = Batch { from: ME, number: 0, settled: 0, commands: vec![Command::Due] }.encode().to_vec();
+        *batch.last_mut().unwrap() = 0xff;
+        let entry = encode_entry(0, &[batch.into()]);
+        let error = machine.state.apply(7, entry, &mut machine.tables, &mut Vec::new()).unwrap_err();
+        assert!(!error.is_corruption());
+        assert!(error.to_string().starts_with("log entry 7 has an unknown kind of Command: another version wrote it"));
+        machine.tables.put(StateTable::Elements, b"key", &[0xff]).unwrap();
+        let read = machine.tables.decoded::<Reply>(StateTable::Elements, b"key");
+        assert!(!read.unwrap_err().is_corruption());
+    }
+
+    #[test]
+    fn rejects_batches_of_unregistered_processes() {
+        let mut machine = Machine::default();
+        assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), BatchReply::NotUp);
+        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME)]);
+        assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), done());
+        let next = PeerRun { incarnation: 2, ..ME };
+        machine.apply(next, 0, 0, vec![Command::PeerUp(next)]);
+        assert_eq!(machine.apply(ME, 2, 0, vec![enqueue(2)]), BatchReply::NotUp);
+        assert_eq!(machine.apply(next, 1, 0, vec![enqueue(2)]), done());
+        machine.apply(next, 0, 0, vec![Command::PeerDown(next)]);
+        assert_eq!(machine.tables.count(StateTable::Replies), 0);
+    }
+
+    #[test]
+    fn finds_requests_before_and_after_their_entry_is_purged() {
+        let mut machine = Machine::default();
+        machine.apply(ME, 0, 0, vec![Command::Due, enqueue(1), enqueue(2)]);
+        machine.apply(ME, 0, 0, vec![enqueue(1), enqueue(3)]);
+        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
+        let request = |tables: &MemoryTables, number: u8| {
+            let id = RequestId([number; 16]);
+            element(tables, id).unwrap().map(|element| plan::request(tables, id, &element).unwrap())
+        };
+        let expected = [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
+        assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected);
+        for index in 1..=3 {
+            let content = machine.tables.entries.get(&index).unwrap().clone();
+            settle_requests(&mut machine.tables, index, &content).unwrap();
+            machine.tables.entries.remove(&index);
+            assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected, "without entry {index}");
+        }
+        assert_eq!(machine.tables.count(StateTable::Requests), 2);
+        machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([1; 16]))]);
+        assert_eq!(machine.tables.count(StateTable::Requests), 1);
+    }
+}

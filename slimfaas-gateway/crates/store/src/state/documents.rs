@@ -1,0 +1,168 @@
+//! API documents of functions. They are stored so that a sleeping function keeps its own, on every gateway.
+//!
+//! A document is stored in parts, which fit into log entries and snapshot chunks. Its first part replaces the former
+//! document; parts of another version than the first are refused. So the last gateway that begins to store one decides.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, fixed, record, tagged};
+use slimfaas_model::function::FunctionId;
+
+use crate::state::queue::command::Reply;
+use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};
+
+const META_KEY: &[u8] = b"documents";
+
+/// The largest content of a part.
+pub const PART_BYTES: usize = 192 << 10;
+
+tagged! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum DocumentCommand {
+        Put(DocumentPart) = 1,
+        Remove { function: FunctionId } = 2,
+    }
+}
+
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct DocumentPart {
+        pub function: FunctionId,
+        /// A digest of the whole document.
+        pub version: u64 as fixed,
+        /// Counted from 0.
+        pub number: u32,
+        pub count: u32,
+        pub content: Bytes,
+    }
+}
+
+record! {
+    /// All documents together.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct DocumentTotals {
+        /// Changes with each change of a document. Zero: there has never been one.
+        pub generation: u64,
+        pub bytes: u64,
+    }
+}
+
+pub fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Result<Reply> {
+    let mut totals = totals(tables)?;
+    totals.generation += 1;
+    match command {
+        DocumentCommand::Remove { function } => totals.bytes -= remove(&function, tables)?,
+        DocumentCommand::Put(part) => {
+            let key = key(&part.function, part.number);
+            if part.number == 0 {
+                totals.bytes -= remove(&part.function, tables)?;
+            } else if first(&part.function, tables)?.is_none_or(|first| first.version != part.version) {
+                return Ok(Reply::Stale);
+            }
+            totals.bytes = totals.bytes + part.content.len() as u64 - bytes_at(&key, tables)?;
+            tables.put(StateTable::Documents, &key, &part.to_row())?;
+        }
+    }
+    tables.put(StateTable::Meta, META_KEY, &totals.to_row())?;
+    Ok(Reply::Done)
+}
+
+pub fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
+    Ok(tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default())
+}
+
+/// The functions that have a document, or a part of one. Reads all of them.
+pub fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> {
+    let rows = tables.scan(StateTable::Documents, &[]);
+    rows.map(|row| row.and_then(|(key, value)| decode(StateTable::Documents, &key, value)))
+        .map(|part| part.map(|part: DocumentPart| part.function))
+        .collect()
+}
+
+/// The text of a document. `None`: there is none, or it is not complete yet.
+pub fn text(tables: &impl TableReader, function: &FunctionId) -> Result<Option<Vec<u8>>> {
+    let Some(first) = first(function, tables)? else { return Ok(None) };
+    let mut text = first.content.to_vec();
+    for number in 1..first.count {
+        let Some(part) = tables.decoded::<DocumentPart>(StateTable::Documents, &key(function, number))? else {
+            return Ok(None);
+        };
+        text.extend_from_slice(&part.content);
+    }
+    Ok(Some(text))
+}
+
+fn first(function: &FunctionId, tables: &impl TableReader) -> Result<Option<DocumentPart>> {
+    tables.decoded(StateTable::Documents, &key(function, 0))
+}
+
+/// Returns the size of what was removed.
+fn remove(function: &FunctionId, tables: &mut impl Tables) -> Result<u64> {
+    let (mut bytes, count) = (0, first(function, tables)?.map_or(0, |first| first.count));
+    for number in 0..count {
+        let key = key(function, number);
+        bytes += bytes_at(&key, tables)?;
+        tables.remove(StateTable::Documents, &key)?;
+    }
+    Ok(bytes)
+}
+
+fn bytes_at(key: &[u8], tables: &impl TableReader) -> Result<u64> {
+    let part = tables.decoded::<DocumentPart>(StateTable::Documents, key)?;
+    Ok(part.map_or(0, |part| part.content.len() as u64))
+}
+
+/// The encoded id has the lengths of its names, so that no function's keys continue those of another.
+fn key(function: &FunctionId, number: u32) -> Vec<u8> {
+    let mut key = function.to_row();
+    key.extend_from_slice(&number.to_be_bytes());
+    key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::tables::tests::MemoryTables;
+
+    fn function(name: &str) -> FunctionId {
+        FunctionId::new("default", name)
+    }
+
+    fn put(tables: &mut MemoryTables, name: &str, version: u64, number: u32, count: u32, content: &str) -> Reply {
+        let content = Bytes::copy_from_slice(content.as_bytes());
+        let part = DocumentPart { function: function(name), version, number, count, content };
+        apply(DocumentCommand::Put(part), tables).unwrap()
+    }
+
+    fn bytes(tables: &MemoryTables) -> u64 {
+        totals(tables).unwrap().bytes
+    }
+
+    #[test]
+    fn document_appears_once_it_is_complete() {
+        let mut tables = MemoryTables::default();
+        assert_eq!(put(&mut tables, "a", 1, 0, 2, "one "), Reply::Done);
+        assert_eq!(text(&tables, &function("a")).unwrap(), None);
+        assert_eq!(put(&mut tables, "a", 1, 1, 2, "two"), Reply::Done);
+        assert_eq!(text(&tables, &function("a")).unwrap().unwrap(), b"one two");
+        assert_eq!(totals(&tables).unwrap(), DocumentTotals { generation: 2, bytes: 7 });
+    }
+
+    #[test]
+    fn two_gateways_do_not_mix_their_documents() {
+        let mut tables = MemoryTables::default();
+        put(&mut tables, "a", 1, 0, 3, "1");
+        put(&mut tables, "a", 1, 1, 3, "1");
+        put(&mut tables, "a", 2, 0, 2, "2");
+        assert_eq!(put(&mut tables, "a", 1, 2, 3, "1"), Reply::Stale);
+        put(&mut tables, "a", 2, 1, 2, "2");
+        // Both may also store the same.
+        put(&mut tables, "a", 2, 1, 2, "2");
+        assert_eq!((text(&tables, &function("a")).unwrap().unwrap(), bytes(&tables)), (b"22".to_vec(), 2));
+        put(&mut tables, "b", 3, 0, 1, "other");
+        apply(DocumentCommand::Remove { function: function("a") }, &mut tables).unwrap();
+        assert_eq!(owners(&tables).unwrap().into_iter().collect::<Vec<_>>(), [function("b")]);
+        assert_eq!((tables.count(StateTable::Documents), bytes(&tables)), (1, 5));
+    }
+}

@@ -1,0 +1,347 @@
+//! The state machine of jobs: the phase of each run, and the last instant that each schedule fired for.
+//!
+//! A run is queued, started, finished and then removed. A started run holds one of its job's slots until its end is known.
+//! No schedule fires twice for the same instant. The limits of queued runs bound the memory.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, record, tagged};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+
+use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
+use crate::state::queue::command::{Limit, Reply};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
+
+const META_KEY: &[u8] = b"jobs";
+
+/// A schedule whose last instant is further in the future than this was created or fired by a wrong clock, and is reset. A
+/// smaller difference is left alone: the schedule pauses until then, which is better than firing twice.
+pub const AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
+
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct JobRun {
+        pub job: FunctionId,
+        /// Runs of a job start in this order.
+        pub order: u64,
+        pub queued_ms: u64,
+        /// How long the run is kept after its end.
+        pub ttl_ms: u64,
+        pub phase: RunPhase,
+    }
+}
+
+tagged! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum RunPhase {
+        Queued = 0,
+        /// `is_created`: the run has existed in the cluster.
+        Started { at_ms: u64, is_created: bool } = 1,
+        Finished { started_ms: u64, at_ms: u64, end: RunEnd } = 2,
+        /// The cluster is to remove the run.
+        Deleting { started_ms: u64, holds_slot: bool } = 3,
+    }
+}
+
+impl JobRun {
+    pub fn holds_slot(&self) -> bool {
+        matches!(self.phase, RunPhase::Started { .. } | RunPhase::Deleting { holds_slot: true, .. })
+    }
+
+    /// `None` before the start.
+    pub fn started_ms(&self) -> Option<u64> {
+        match self.phase {
+            RunPhase::Queued => None,
+            RunPhase::Started { at_ms, .. } => Some(at_ms),
+            RunPhase::Finished { started_ms, .. } | RunPhase::Deleting { started_ms, .. } => Some(started_ms),
+        }
+    }
+}
+
+record! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct JobSchedule {
+        pub job: FunctionId,
+        /// The last instant that it fired for; before the first, when it was created.
+        pub last_ms: u64,
+        /// A `model::job::ScheduleRequest` as JSON; empty: it belongs to a definition.
+        pub spec: Bytes,
+    }
+}
+
+/// The state of jobs in memory: everything except the specs of runs.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct JobRegistry {
+    /// Incremented by each change, so that readers can detect changes cheaply.
+    generation: u64,
+    next_order: u64,
+    runs: BTreeMap<RequestId, JobRun>,
+    schedules: BTreeMap<RequestId, JobSchedule>,
+    /// Runs by job.
+    counts: BTreeMap<FunctionId, RunCounts>,
+    queued: u32,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct RunCounts {
+    queued: u32,
+    holding: u32,
+}
+
+/// All runs and schedules at one moment, without the specs of runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobsView {
+    pub runs: BTreeMap<RequestId, JobRun>,
+    pub schedules: BTreeMap<RequestId, JobSchedule>,
+}
+
+impl JobRegistry {
+    pub fn load(tables: &impl TableReader) -> Result<Self> {
+        let JobsView { runs, schedules } = view(tables)?;
+        let mut jobs = Self { schedules, ..Self::default() };
+        (jobs.generation, jobs.next_order) = meta(tables)?;
+        for (id, run) in runs {
+            jobs.count(&run, true);
+            jobs.runs.insert(id, run);
+        }
+        Ok(jobs)
+    }
+
+    /// `now_ms`: the time of the log entry.
+    pub fn apply(&mut self, command: JobCommand, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+        let before = self.generation;
+        let reply = match command {
+            JobCommand::Run(run) => self.run(run, now_ms, tables)?,
+            JobCommand::Start { id, parallel } => self.start(id, parallel, now_ms, tables)?,
+            JobCommand::Created { id } => self.created(id, tables)?,
+            JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
+            JobCommand::Delete { id } => self.delete(id, now_ms, tables)?,
+            JobCommand::Forget { id } => match self.runs.get(&id).map(|run| &run.phase) {
+                Some(RunPhase::Finished { .. } | RunPhase::Deleting { .. }) => self.forget(id, tables)?,
+                _ => Reply::Stale,
+            },
+            JobCommand::Adopt { id, job, queued_ms, started_ms, ttl_ms } => {
+                let phase = RunPhase::Started { at_ms: started_ms, is_created: true };
+                let run = JobRun { job, order: self.next_order, queued_ms, ttl_ms, phase };
+                if self.runs.contains_key(&id) { Reply::Stale } else { self.put(id, run, tables)? }
+            }
+            JobCommand::Schedule { id, job, spec, job_max, total_max } => {
+                self.schedule(id, JobSchedule { job, last_ms: now_ms, spec }, (job_max, total_max), tables)?
+            }
+            JobCommand::See { id, job } if !self.schedules.contains_key(&id) => {
+                self.put_schedule(id, JobSchedule { job, last_ms: now_ms, spec: Bytes::new() }, tables)?
+            }
+            JobCommand::See { .. } => Reply::Stale,
+            JobCommand::Unschedule { id } => self.unschedule(id, tables)?,
+            JobCommand::Fire { schedule, planned_ms, run } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
+        };
+        if self.generation != before {
+            self.save(tables)?;
+        }
+        Ok(reply)
+    }
+
+    fn save(&self, tables: &mut impl Tables) -> Result<()> {
+        tables.put(StateTable::Meta, META_KEY, &(self.generation, self.next_order).to_row())
+    }
+
+    /// Resets schedules that were created or have fired while the log's time was wrong, from `since_ms` until now. They
+    /// continue from `now_ms`.
+    pub fn correct_schedules(&mut self, now_ms: u64, since_ms: u64, tables: &mut impl Tables) -> Result<()> {
+        let is_wrong =
+            |last_ms: u64| last_ms > now_ms.saturating_add(AHEAD_MAX_MS) || last_ms > since_ms && last_ms < now_ms;
+        let wrong = self.schedules.iter().filter(|(_, schedule)| is_wrong(schedule.last_ms));
+        let corrected: Vec<_> =
+            wrong.map(|(id, schedule)| (*id, JobSchedule { last_ms: now_ms, ..schedule.clone() })).collect();
+        for (id, schedule) in corrected {
+            self.put_schedule(id, schedule, tables)?;
+        }
+        self.generation += 1;
+        self.save(tables)
+    }
+
+    fn run(&mut self, run: NewRun, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+        let NewRun { id, job, spec, ttl_ms, job_max, total_max } = run;
+        if self.runs.contains_key(&id) {
+            return Ok(Reply::Done);
+        }
+        if self.counts.get(&job).map_or(0, |counts| counts.queued) >= job_max {
+            return Ok(Reply::Refused(Limit::JobRuns));
+        }
+        if self.queued >= total_max {
+            return Ok(Reply::Refused(Limit::AllJobRuns));
+        }
+        tables.put(StateTable::JobSpecs, &id.0, &spec)?;
+        self.put(id, JobRun { job, order: self.next_order, queued_ms: now_ms, ttl_ms, phase: RunPhase::Queued }, tables)
+    }
+
+    fn start(&mut self, id: RequestId, parallel: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+        let Some(run) = self.runs.get(&id).filter(|run| run.phase == RunPhase::Queued) else { return Ok(Reply::Stale) };
+        if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= parallel {
+            return Ok(Reply::Stale);
+        }
+        let phase = RunPhase::Started { at_ms: now_ms, is_created: false };
+        self.put(id, JobRun { phase, ..run.clone() }, tables)
+    }
+
+    fn created(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+        match self.runs.get(&id) {
+            Some(run @ JobRun { phase: RunPhase::Started { at_ms, is_created: false }, .. }) => {
+                let phase = RunPhase::Started { at_ms: *at_ms, is_created: true };
+                self.put(id, JobRun { phase, ..run.clone() }, tables)
+            }
+            _ => Ok(Reply::Stale),
+        }
+    }
+
+    fn finish(&mut self, id: RequestId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+        match self.runs.get(&id) {
+            Some(run @ JobRun { phase: RunPhase::Started { at_ms, .. }, .. }) => {
+                let phase = RunPhase::Finished { started_ms: *at_ms, at_ms: now_ms, end };
+                let run = JobRun { phase, ..run.clone() };
+                tables.remove(StateTable::JobSpecs, &id.0)?;
+                self.put(id, run, tables)
+            }
+            _ => Ok(Reply::Stale),
+        }
+    }
+
+    fn delete(&mut self, id: RequestId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+        let Some(run) = self.runs.get(&id) else { return Ok(Reply::Stale) };
+        match run.phase {
+            RunPhase::Queued => self.forget(id, tables),
+            RunPhase::Deleting { .. } => Ok(Reply::Done),
+            RunPhase::Started { .. } | RunPhase::Finished { .. } => {
+                let started_ms = run.started_ms().unwrap_or(now_ms);
+                let phase = RunPhase::Deleting { started_ms, holds_slot: run.holds_slot() };
+                self.put(id, JobRun { phase, ..run.clone() }, tables)
+            }
+        }
+    }
+
+    fn schedule(
+        &mut self,
+        id: RequestId,
+        schedule: JobSchedule,
+        (job_max, total_max): (u32, u32),
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
+        if self.schedules.contains_key(&id) {
+            return Ok(Reply::Done);
+        }
+        let asked = self.schedules.values().filter(|known| !known.spec.is_empty());
+        let (of_job, of_all) =
+            asked.fold((0, 0), |(of_job, of_all), known| (of_job + u32::from(known.job == schedule.job), of_all + 1));
+        if of_job >= job_max || of_all >= total_max {
+            return Ok(Reply::Refused(Limit::JobSchedules));
+        }
+        self.put_schedule(id, schedule, tables)
+    }
+
+    fn unschedule(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+        if self.schedules.remove(&id).is_none() {
+            return Ok(Reply::Stale);
+        }
+        self.generation += 1;
+        tables.remove(StateTable::JobSchedules, &id.0)?;
+        Ok(Reply::Done)
+    }
+
+    fn fire(
+        &mut self,
+        id: RequestId,
+        planned_ms: u64,
+        run: Option<NewRun>,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
+        let Some(schedule) = self.schedules.get(&id).cloned() else { return Ok(Reply::Stale) };
+        // An instant in the future is rejected: otherwise a leader with a slower clock could fire it again.
+        if planned_ms <= schedule.last_ms || planned_ms > now_ms {
+            cov_mark::hit!(schedule_does_not_fire_twice);
+            return Ok(Reply::Stale);
+        }
+        if let Some(run) = run {
+            let reply = self.run(run, now_ms, tables)?;
+            if reply != Reply::Done {
+                return Ok(reply);
+            }
+        }
+        self.put_schedule(id, JobSchedule { last_ms: planned_ms, ..schedule }, tables)
+    }
+
+    fn put(&mut self, id: RequestId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
+        tables.put(StateTable::JobRuns, &id.0, &run.to_row())?;
+        self.generation += 1;
+        self.next_order = self.next_order.max(run.order + 1);
+        self.count(&run, true);
+        if let Some(former) = self.runs.insert(id, run) {
+            self.count(&former, false);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn forget(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+        let Some(run) = self.runs.remove(&id) else { return Ok(Reply::Stale) };
+        self.count(&run, false);
+        self.generation += 1;
+        tables.remove(StateTable::JobRuns, &id.0)?;
+        tables.remove(StateTable::JobSpecs, &id.0)?;
+        Ok(Reply::Done)
+    }
+
+    fn put_schedule(&mut self, id: RequestId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
+        tables.put(StateTable::JobSchedules, &id.0, &schedule.to_row())?;
+        self.generation += 1;
+        self.schedules.insert(id, schedule);
+        Ok(Reply::Done)
+    }
+
+    fn count(&mut self, run: &JobRun, comes: bool) {
+        let counts = self.counts.entry(run.job.clone()).or_default();
+        let change = |number: &mut u32| *number = if comes { *number + 1 } else { *number - 1 };
+        if run.phase == RunPhase::Queued {
+            change(&mut counts.queued);
+            change(&mut self.queued);
+        }
+        if run.holds_slot() {
+            change(&mut counts.holding);
+        }
+        if *counts == RunCounts::default() {
+            self.counts.remove(&run.job);
+        }
+    }
+}
+
+/// See `JobRegistry::generation`.
+pub fn generation(tables: &impl TableReader) -> Result<u64> {
+    Ok(meta(tables)?.0)
+}
+
+fn meta(tables: &impl TableReader) -> Result<(u64, u64)> {
+    Ok(tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default())
+}
+
+/// All runs and schedules.
+pub fn view(tables: &impl TableReader) -> Result<JobsView> {
+    Ok(JobsView { runs: rows(tables, StateTable::JobRuns)?, schedules: rows(tables, StateTable::JobSchedules)? })
+}
+
+/// The spec of a run that has not ended.
+pub fn spec(tables: &impl TableReader, id: RequestId) -> Result<Option<Bytes>> {
+    tables.value(StateTable::JobSpecs, &id.0)
+}
+
+fn rows<T: Codec>(tables: &impl TableReader, table: StateTable) -> Result<BTreeMap<RequestId, T>> {
+    let rows = tables.scan(table, &[]).map(|row| {
+        let (key, value) = row?;
+        let id = <[u8; 16]>::try_from(&*key).map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
+        Ok((RequestId(id), decode(table, &key, value)?))
+    });
+    rows.collect()
+}
+
+#[cfg(test)]
+mod tests;

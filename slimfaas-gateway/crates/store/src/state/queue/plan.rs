@@ -1,0 +1,385 @@
+//! The state machine of the queue: the same commands in the same order give the same state and effects on every node.
+//!
+//! Each command costs O(log n) at any queue depth: elements are found through ordered tables, and memory holds a few
+//! numbers for each function and peer. An element is in exactly one phase and has the index rows of that phase; only
+//! `enter` and `leave` change them. Between the two the element is *detached*.
+
+mod attempt;
+mod dead;
+mod index;
+mod peers;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, fixed, record};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::BodyFile;
+
+use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
+use crate::state::queue::element::{AttemptEnd, QueuedRequest, RequestPhase};
+use crate::state::queue::function::FunctionQueue;
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
+
+/// Timers that one `Due` runs at most, so that no log entry takes long to apply.
+pub const DUE_MAX: u32 = 1000;
+
+/// The approximate size of an element's rows, without its request.
+pub const ELEMENT_OVERHEAD_BYTES: u64 = 256;
+
+const META_KEY: &[u8] = b"queue";
+
+record! {
+    /// The values that do not belong to a function or peer.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    struct QueueMeta {
+        /// Time of the last command: it never goes back, whatever the leaders' clocks do.
+        clock_ms: u64,
+        next_order: u64,
+        next_function: u64,
+        /// Elements of all functions and phases.
+        elements: u64,
+        bytes: u64,
+        /// The peer that got the last element; ties go to the one after it.
+        last_assigned: u64 as fixed,
+        limits: QueueQuota,
+    }
+}
+
+/// The part of the state that is in memory: what `save` wrote and `load` reads.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Queue {
+    meta: QueueMeta,
+    functions: BTreeMap<u64, FunctionQueue>,
+    numbers: BTreeMap<FunctionId, u64>,
+    peers: BTreeMap<u64, peers::DeliveryPeer>,
+    /// Changed since the last `save`.
+    changed_functions: BTreeSet<u64>,
+    changed_peers: BTreeSet<u64>,
+    /// Elements that have succeeded since the last `save`, with all attempts.
+    ended: Vec<(RequestId, QueuedRequest)>,
+}
+
+/// The context of one command.
+struct Txn<'a, T> {
+    tables: &'a mut T,
+    effects: &'a mut Vec<StateEffect>,
+}
+
+impl Queue {
+    pub fn load(tables: &impl TableReader) -> Result<Self> {
+        let meta = tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default();
+        let mut queue = Self { meta, ..Self::default() };
+        for row in tables.scan(StateTable::Functions, &[]) {
+            let (key, value) = row?;
+            let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
+            let number = first_number(StateTable::Functions, &key)?;
+            queue.numbers.insert(function.id.clone(), number);
+            queue.functions.insert(number, function);
+        }
+        for row in tables.scan(StateTable::Nodes, &[]) {
+            let (key, value) = row?;
+            queue.peers.insert(first_number(StateTable::Nodes, &key)?, decode(StateTable::Nodes, &key, value)?);
+        }
+        Ok(queue)
+    }
+
+    /// Moves the clock forward to the time of a log entry; an earlier time is ignored.
+    pub fn advance(&mut self, now_ms: u64) {
+        self.meta.clock_ms = self.meta.clock_ms.max(now_ms);
+    }
+
+    pub fn clock_ms(&self) -> u64 {
+        self.meta.clock_ms
+    }
+
+    pub fn apply<T: Tables>(
+        &mut self,
+        command: Command,
+        tables: &mut T,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Reply> {
+        let txn = &mut Txn { tables, effects };
+        match command {
+            Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
+            Command::Complete { element, attempt, end } => self.complete(txn, element, attempt, end),
+            Command::Callback { element, succeeded } => self.callback(txn, element, succeeded),
+            Command::Due => self.due(txn),
+            Command::PeerUp(peer) => self.peer_up(txn, peer),
+            Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
+            Command::PeerDown(peer) => self.peer_down(txn, peer),
+            Command::Budget { function, slots } => {
+                self.set_function(txn, function, slots > 0, |queue| queue.slots = slots)
+            }
+            Command::Pause { function, paused } => {
+                self.set_function(txn, function, paused, |queue| queue.paused = paused)
+            }
+            Command::Replay(element) => self.replay(txn, element),
+            Command::ReplayAll { function, max } => {
+                self.for_first(txn, &function, max, StateTable::Dead, Self::requeue)
+            }
+            Command::Delete(element) => self.delete(txn, element),
+            Command::DeleteDead { function, max } => {
+                self.for_first(txn, &function, max, StateTable::Dead, Self::remove)
+            }
+            Command::Purge { function, max } => self.for_first(txn, &function, max, StateTable::Ready, Self::remove),
+            Command::Expire { function, max } => self.for_first(txn, &function, max, StateTable::Ready, Self::expire),
+            Command::Limits(limits) => {
+                self.meta.limits = limits;
+                Ok(Reply::Done)
+            }
+            Command::Clock { now_ms, .. } => self.skip_time(txn, now_ms),
+            // `ReplicatedState` applies these elsewhere.
+            Command::Job(_) | Command::Document(_) => Ok(Reply::Stale),
+        }
+    }
+
+    /// Removes empty functions, and writes the changes in memory. To be called at the end of each log entry, so that all
+    /// nodes remove a function at the same entry.
+    pub fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
+        self.ended.clear();
+        for number in std::mem::take(&mut self.changed_functions) {
+            let key = number.to_be_bytes();
+            match self.functions.get(&number) {
+                Some(function) if !function.is_blank() => {
+                    tables.put(StateTable::Functions, &key, &function.to_row())?
+                }
+                Some(_) => {
+                    if let Some(blank) = self.functions.remove(&number) {
+                        self.numbers.remove(&blank.id);
+                    }
+                    tables.remove(StateTable::Functions, &key)?;
+                }
+                None => tables.remove(StateTable::Functions, &key)?,
+            }
+        }
+        for node in std::mem::take(&mut self.changed_peers) {
+            match self.peers.get(&node) {
+                Some(peer) => tables.put(StateTable::Nodes, &node.to_be_bytes(), &peer.to_row())?,
+                None => tables.remove(StateTable::Nodes, &node.to_be_bytes())?,
+            }
+        }
+        tables.put(StateTable::Meta, META_KEY, &self.meta.to_row())
+    }
+
+    pub fn limits(&self) -> QueueQuota {
+        self.meta.limits
+    }
+
+    /// Elements of all functions, and their bytes.
+    pub fn totals(&self) -> (u64, u64) {
+        (self.meta.elements, self.meta.bytes)
+    }
+
+    pub fn functions(&self) -> impl Iterator<Item = &FunctionQueue> {
+        self.functions.values()
+    }
+
+    pub fn function(&self, id: &FunctionId) -> Option<&FunctionQueue> {
+        self.functions.get(self.numbers.get(id)?)
+    }
+
+    /// The number that stands for a function in keys.
+    pub fn number_of(&self, id: &FunctionId) -> Option<u64> {
+        self.numbers.get(id).copied()
+    }
+
+    pub fn function_by_number(&self, number: u64) -> Option<&FunctionQueue> {
+        self.functions.get(&number)
+    }
+
+    /// Functions changed since the last `save`, by number.
+    pub fn changed(&self) -> impl Iterator<Item = u64> {
+        self.changed_functions.iter().copied()
+    }
+
+    /// Elements that have succeeded since the last `save`.
+    pub fn ended(&self) -> &[(RequestId, QueuedRequest)] {
+        &self.ended
+    }
+
+    fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {
+        if txn.tables.value(StateTable::Elements, &enqueue.id.0)?.is_some() {
+            return Ok(Reply::Done);
+        }
+        let body = enqueue.body_file.map_or(0, |file| file.bytes);
+        let bytes = (enqueue.request.len() as u64).saturating_add(body).saturating_add(ELEMENT_OVERHEAD_BYTES);
+        if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
+            if let Some(number) = self.number_of(&enqueue.function) {
+                self.function_mut(number)?.totals.refused += 1;
+            }
+            return Ok(Reply::Refused(limit));
+        }
+        let function = self.number_for(enqueue.function);
+        self.function_mut(function)?.totals.enqueued += 1;
+        self.meta.elements += 1;
+        self.meta.bytes += bytes;
+        if let Some(file) = enqueue.body_file {
+            txn.tables.put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
+        }
+        let mut element = QueuedRequest {
+            request: enqueue.place,
+            order: self.take_order(),
+            function,
+            enqueued_ms: self.meta.clock_ms,
+            bytes,
+            body_file: enqueue.body_file,
+            policy: enqueue.policy,
+            ..QueuedRequest::default()
+        };
+        // With a free slot and no queue, the element starts without becoming ready first.
+        let runs_at_once = self.functions.get(&function).is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
+        match self.peer_for_next().filter(|_| runs_at_once) {
+            Some(peer) => self.start(txn, enqueue.id, &mut element, peer)?,
+            None => self.enter(txn, enqueue.id, &mut element, RequestPhase::Ready, None)?,
+        }
+        Ok(Reply::Done)
+    }
+
+    fn limit_reached(&self, function: &FunctionId, bytes: u64) -> Option<Limit> {
+        let (pending, pending_bytes) = self.function(function).map_or((0, 0), |queue| (queue.pending(), queue.bytes));
+        let limits = &self.meta.limits;
+        let exceeds = |used: u64, more: u64, limit: u64| used.saturating_add(more) > limit;
+        [
+            (exceeds(pending, 1, limits.function_elements), Limit::FunctionElements),
+            (exceeds(pending_bytes, bytes, limits.function_bytes), Limit::FunctionBytes),
+            (exceeds(self.meta.elements, 1, limits.total_elements), Limit::TotalElements),
+            (exceeds(self.meta.bytes, bytes, limits.total_bytes), Limit::TotalBytes),
+        ]
+        .into_iter()
+        .find_map(|(reached, limit)| reached.then_some(limit))
+    }
+
+    /// Runs the timers that are due, the oldest first.
+    fn due(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<Reply> {
+        for count in 0..DUE_MAX {
+            let Some((key, value)) = txn.tables.first(StateTable::Timers, &[])? else {
+                return Ok(Reply::Changed { count, more: false });
+            };
+            if first_number(StateTable::Timers, &key)? > self.meta.clock_ms {
+                return Ok(Reply::Changed { count, more: false });
+            }
+            let id = index::id_in(StateTable::Timers, &key, &value)?;
+            let mut element = index::element(txn.tables, id, (StateTable::Timers, &key))?;
+            match element.phase {
+                RequestPhase::Waiting => {
+                    self.leave(txn, &mut element)?;
+                    self.enter(txn, id, &mut element, RequestPhase::Ready, None)?;
+                    self.dispatch(txn, element.function)?;
+                }
+                RequestPhase::Running { by, .. } => {
+                    let attempt = element.attempts;
+                    txn.effects.push(StateEffect::Revoked { element: id, attempt, from: by });
+                    self.end_attempt(txn, id, element, AttemptEnd::TimedOut)?;
+                }
+                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, element, AttemptEnd::NoCallback)?,
+                RequestPhase::Dead { .. } => self.remove(txn, id, element)?,
+                RequestPhase::Ready => {
+                    return Err(TableError::corrupt(StateTable::Timers, &key, "names an element without a timer"));
+                }
+            }
+        }
+        Ok(Reply::Changed { count: DUE_MAX, more: true })
+    }
+
+    /// Moves the clock over time that the log has missed. Running attempts keep their remaining time.
+    fn skip_time(&mut self, txn: &mut Txn<'_, impl Tables>, now_ms: u64) -> Result<Reply> {
+        let Some(passed) = now_ms.checked_sub(self.meta.clock_ms).filter(|passed| *passed > 0) else {
+            return Ok(Reply::Stale);
+        };
+        let held = txn.tables.scan(StateTable::Held, &[]);
+        let running = held.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
+        for id in running.collect::<Result<Vec<_>>>()? {
+            let Some(mut element) = element(txn.tables, id)? else { continue };
+            if let RequestPhase::Running { started_ms, .. } = &mut element.phase {
+                *started_ms = started_ms.saturating_add(passed);
+            }
+            if let Some(time) = &mut element.timer_ms {
+                txn.tables.remove(StateTable::Timers, &pair(*time, element.order))?;
+                *time = time.saturating_add(passed);
+                txn.tables.put(StateTable::Timers, &pair(*time, element.order), &id.0)?;
+            }
+            txn.tables.put(StateTable::Elements, &id.0, &element.to_row())?;
+        }
+        self.meta.clock_ms = now_ms;
+        Ok(Reply::Done)
+    }
+
+    /// Changes a function. If it does not exist, it is created if `creates`.
+    fn set_function(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: FunctionId,
+        creates: bool,
+        set: impl FnOnce(&mut FunctionQueue),
+    ) -> Result<Reply> {
+        let number = match self.number_of(&function) {
+            Some(number) => number,
+            None if creates => self.number_for(function),
+            None => return Ok(Reply::Done),
+        };
+        set(self.function_mut(number)?);
+        self.dispatch(txn, number)?;
+        Ok(Reply::Done)
+    }
+
+    fn number_for(&mut self, id: FunctionId) -> u64 {
+        if let Some(number) = self.numbers.get(&id) {
+            return *number;
+        }
+        let number = self.meta.next_function;
+        self.meta.next_function += 1;
+        self.numbers.insert(id.clone(), number);
+        self.functions.insert(number, FunctionQueue { id, ..FunctionQueue::default() });
+        number
+    }
+
+    fn function_mut(&mut self, number: u64) -> Result<&mut FunctionQueue> {
+        self.changed_functions.insert(number);
+        let missing = || TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing");
+        self.functions.get_mut(&number).ok_or_else(missing)
+    }
+
+    fn take_order(&mut self) -> u64 {
+        self.meta.next_order += 1;
+        self.meta.next_order
+    }
+}
+
+/// The time of the earliest timer.
+pub fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
+    let Some((key, _)) = tables.first(StateTable::Timers, &[])? else { return Ok(None) };
+    first_number(StateTable::Timers, &key).map(Some)
+}
+
+/// The number with which a key begins.
+fn first_number(table: StateTable, key: &[u8]) -> Result<u64> {
+    let number = key.first_chunk().ok_or_else(|| TableError::corrupt(table, key, "does not begin with a number"))?;
+    Ok(u64::from_be_bytes(*number))
+}
+
+/// The request of an element: in the log, or in a table if its entry was purged.
+pub fn request(tables: &impl TableReader, id: RequestId, element: &QueuedRequest) -> Result<Bytes> {
+    if let Some(request) = tables.value(StateTable::Requests, &id.0)? {
+        return Ok(request);
+    }
+    let content = tables.entry(element.request.entry)?;
+    let request = content.as_ref().and_then(|content| element.request.within(content));
+    request.ok_or_else(|| TableError::corrupt(StateTable::Requests, &id.0, "is missing"))
+}
+
+/// The stored state of an element.
+pub fn element(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
+    tables.decoded(StateTable::Elements, &id.0)
+}
+
+/// The first element from `from` on, by id, whose body is a file.
+pub fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
+    let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
+    let id = index::id_in(StateTable::Bodies, &key, &key)?;
+    Ok(Some((id, decode(StateTable::Bodies, &key, value)?)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! The gateway processes that deliver: selection for the next element, and release of the elements of a lost one.
+
+use slimfaas_model::codec::{fixed, record};
+
+use super::{Queue, Txn, index};
+use crate::state::queue::command::{Reply, StateEffect};
+use crate::state::queue::element::{AttemptEnd, PeerRun};
+use crate::state::tables::{Result, StateTable, Tables};
+
+record! {
+    /// The registered process of one node.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(super) struct DeliveryPeer {
+        incarnation: u64 as fixed,
+        /// It is shutting down, and gets no more elements.
+        is_draining: bool,
+        /// Elements that it is delivering.
+        running: u64,
+    }
+}
+
+impl Queue {
+    /// Whether the process is registered.
+    pub fn is_up(&self, run: PeerRun) -> bool {
+        self.peers.get(&run.node).is_some_and(|peer| peer.incarnation == run.incarnation)
+    }
+
+    /// The registered processes.
+    pub fn peers(&self) -> impl Iterator<Item = PeerRun> {
+        self.peers.iter().map(|(node, peer)| PeerRun { node: *node, incarnation: peer.incarnation })
+    }
+
+    /// The peer with the fewest elements; among equals, the one after the last assigned.
+    pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
+        let after_last = |node: u64| node <= self.meta.last_assigned;
+        let able = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
+        let (node, peer) = able.min_by_key(|(node, peer)| (peer.running, after_last(**node), **node))?;
+        Some(PeerRun { node: *node, incarnation: peer.incarnation })
+    }
+
+    pub(super) fn count_running(&mut self, run: PeerRun, change: i64) {
+        if let Some(peer) = self.peers.get_mut(&run.node).filter(|peer| peer.incarnation == run.incarnation) {
+            peer.running = peer.running.saturating_add_signed(change);
+            self.changed_peers.insert(run.node);
+        }
+    }
+
+    pub(super) fn peer_up(&mut self, txn: &mut Txn<'_, impl Tables>, run: PeerRun) -> Result<Reply> {
+        if !self.is_up(run) {
+            self.release(txn, run.node)?;
+            let peer = DeliveryPeer { incarnation: run.incarnation, is_draining: false, running: 0 };
+            self.peers.insert(run.node, peer);
+            self.changed_peers.insert(run.node);
+            self.dispatch_all(txn)?;
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn peer_draining(&mut self, run: PeerRun) -> Reply {
+        match self.peers.get_mut(&run.node) {
+            Some(peer) if peer.incarnation == run.incarnation => {
+                peer.is_draining = true;
+                self.changed_peers.insert(run.node);
+                Reply::Done
+            }
+            _ => Reply::Stale,
+        }
+    }
+
+    pub(super) fn peer_down(&mut self, txn: &mut Txn<'_, impl Tables>, run: PeerRun) -> Result<Reply> {
+        if !self.is_up(run) {
+            return Ok(Reply::Stale);
+        }
+        txn.effects.push(StateEffect::PeerGone(run));
+        self.release(txn, run.node)?;
+        Ok(Reply::Done)
+    }
+
+    /// Removes a node's process, and assigns its elements to other peers.
+    fn release(&mut self, txn: &mut Txn<'_, impl Tables>, node: u64) -> Result<()> {
+        if self.peers.remove(&node).is_none() {
+            return Ok(());
+        }
+        self.changed_peers.insert(node);
+        while let Some((id, element)) = index::first_under(txn.tables, StateTable::Held, node)? {
+            self.end_attempt(txn, id, element, AttemptEnd::PeerLost)?;
+        }
+        Ok(())
+    }
+
+    fn dispatch_all(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<()> {
+        let waiting = self.functions.iter().filter(|(_, queue)| queue.ready > 0);
+        let waiting: Vec<u64> = waiting.map(|(number, _)| *number).collect();
+        waiting.into_iter().try_for_each(|function| self.dispatch(txn, function))
+    }
+}

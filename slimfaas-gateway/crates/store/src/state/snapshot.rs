@@ -1,0 +1,127 @@
+//! The state as a stream: its rows in order, in chunks that are sent one by one. Each side holds one chunk in memory.
+
+use bytes::Bytes;
+use slimfaas_model::codec::{DecodeError, Reader, Writer};
+use slimfaas_model::id::RequestId;
+
+use crate::state::queue::plan;
+use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, decode};
+
+/// A chunk ends after the row with which it exceeds this size.
+const CHUNK_BYTES: usize = 512 << 10;
+
+/// The start of a chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Position {
+    table: StateTable,
+    from: Vec<u8>,
+}
+
+impl Position {
+    pub fn start() -> Self {
+        Self { table: StateTable::ALL[0], from: Vec::new() }
+    }
+}
+
+/// The encoded rows of one chunk, and the start of the next one, if any.
+pub fn chunk_at(tables: &impl TableReader, position: &Position) -> Result<(Bytes, Option<Position>)> {
+    let mut writer = Writer::with_capacity(CHUNK_BYTES + 4096);
+    for table in StateTable::ALL.into_iter().skip_while(|table| *table != position.table) {
+        let from = if table == position.table { &position.from[..] } else { &[] };
+        // The receiver does not have the log, so requests are sent from wherever they are.
+        let listed = if table == StateTable::Requests { StateTable::Elements } else { table };
+        for row in tables.scan(listed, from) {
+            let (mut key, mut value) = row?;
+            if table == StateTable::Requests {
+                let id = key[..].try_into().map_err(|_length| TableError::corrupt(listed, &key, "is not an id"))?;
+                value = plan::request(tables, RequestId(id), &decode(listed, &key, value)?)?;
+            }
+            writer.byte(table as u8);
+            writer.bytes(&key);
+            writer.bytes(&value);
+            if writer.0.len() > CHUNK_BYTES {
+                key.push(0);
+                return Ok((sealed(writer), Some(Position { table, from: key })));
+            }
+        }
+    }
+    Ok((sealed(writer), None))
+}
+
+/// The rows of a chunk; fails if its checksum does not match.
+pub fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)>, DecodeError> {
+    let Some(at) = chunk.len().checked_sub(4) else { return Err(DecodeError("ends too early")) };
+    let (content, sum) = (chunk.slice(..at), chunk.slice(at..));
+    if crc32fast::hash(&content).to_be_bytes() != sum[..] {
+        return Err(DecodeError("has a wrong checksum"));
+    }
+    let mut reader = Reader::new(content);
+    let mut rows = Vec::new();
+    while !reader.is_empty() {
+        let table = StateTable::of(reader.byte()?).ok_or(DecodeError("has an unknown table"))?;
+        rows.push((table, (reader.bytes()?.to_vec(), reader.bytes()?)));
+    }
+    Ok(rows)
+}
+
+fn sealed(mut writer: Writer) -> Bytes {
+    let sum = crc32fast::hash(&writer.0);
+    writer.raw(&sum.to_be_bytes());
+    writer.0.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::codec::Codec;
+
+    use super::*;
+    use crate::state::queue::element::{QueuedRequest, RequestLocation};
+    use crate::state::tables::Tables;
+    use crate::state::tables::tests::MemoryTables;
+
+    #[test]
+    fn chunks_are_bounded_and_complete() {
+        let mut tables = MemoryTables::default();
+        let mut whole = MemoryTables::default();
+        tables.entries.insert(1, vec![1; 1000].into());
+        let request = RequestLocation { entry: 1, offset: 0, bytes: 1000 };
+        for number in 0..3000_u64 {
+            let mut id = [0; 16];
+            id[..8].copy_from_slice(&number.to_be_bytes());
+            let element = QueuedRequest { request, ..QueuedRequest::default() }.to_row();
+            for tables in [&mut tables, &mut whole] {
+                tables.put(StateTable::Elements, &id, &element).unwrap();
+            }
+            // Half of the requests are in the log only.
+            let request = if number % 2 == 0 { vec![1; 1000] } else { vec![2; 1000] };
+            whole.put(StateTable::Requests, &id, &request).unwrap();
+            if number % 2 == 1 {
+                tables.put(StateTable::Requests, &id, &request).unwrap();
+            }
+        }
+        let (mut copy, mut chunks, mut next) = (MemoryTables::default(), 0, Some(Position::start()));
+        while let Some(position) = next {
+            let chunk;
+            (chunk, next) = chunk_at(&tables, &position).unwrap();
+            assert!(chunk.len() < CHUNK_BYTES + 2000);
+            for (table, (key, value)) in rows_of(chunk).unwrap() {
+                copy.put(table, &key, &value).unwrap();
+            }
+            chunks += 1;
+        }
+        assert_eq!((copy == whole, chunks), (true, 7));
+    }
+
+    #[test]
+    fn detects_any_flipped_bit() {
+        let mut tables = MemoryTables::default();
+        tables.put(StateTable::Meta, b"key", b"value").unwrap();
+        let (chunk, _) = chunk_at(&tables, &Position::start()).unwrap();
+        for bit in 0..chunk.len() * 8 {
+            let mut flipped = chunk.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(rows_of(flipped.into()), Err(DecodeError("has a wrong checksum")), "{bit}");
+        }
+        assert_eq!(rows_of(Bytes::new()), Err(DecodeError("ends too early")));
+    }
+}

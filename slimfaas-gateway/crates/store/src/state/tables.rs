@@ -1,0 +1,198 @@
+//! The storage of the state machines: ordered tables of bytes that change in one transaction.
+
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, DecodeError};
+
+/// One ordered table. The number is part of the format of snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum StateTable {
+    /// A fixed name → a single value.
+    Meta = 0,
+    /// Function's number → its name, limits and counters.
+    Functions = 1,
+    /// Peer → its incarnation.
+    Nodes = 2,
+    /// Element → its state and attempts.
+    Elements = 3,
+    /// Element → its request, if the log entry that brought it is no longer kept.
+    Requests = 4,
+    /// Function's number, sequence number → element that waits for a slot.
+    Ready = 5,
+    /// Peer, sequence number → element that the peer is delivering.
+    Held = 6,
+    /// Time, sequence number → element whose timer is due then.
+    Timers = 7,
+    /// Function's number, sequence number → dead letter.
+    Dead = 8,
+    /// Peer, number of its batch → replies that the peer may not have received.
+    Replies = 9,
+    /// Element → the file that is its body, for those that have one.
+    Bodies = 10,
+    /// Run of a job → its phase.
+    JobRuns = 11,
+    /// Run of a job that has not ended → its spec.
+    JobSpecs = 12,
+    /// Schedule of a job → the last instant that it fired for.
+    JobSchedules = 13,
+    /// Function, part's number → part of its API document.
+    Documents = 14,
+}
+
+impl StateTable {
+    pub const ALL: [Self; 15] = [
+        Self::Meta,
+        Self::Functions,
+        Self::Nodes,
+        Self::Elements,
+        Self::Requests,
+        Self::Ready,
+        Self::Held,
+        Self::Timers,
+        Self::Dead,
+        Self::Replies,
+        Self::Bodies,
+        Self::JobRuns,
+        Self::JobSpecs,
+        Self::JobSchedules,
+        Self::Documents,
+    ];
+
+    pub fn of(number: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(number)).copied()
+    }
+
+    /// Its name in the database and in messages.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Meta => "meta",
+            Self::Functions => "functions",
+            Self::Nodes => "nodes",
+            Self::Elements => "elements",
+            Self::Requests => "requests",
+            Self::Ready => "ready",
+            Self::Held => "held",
+            Self::Timers => "timers",
+            Self::Dead => "dead",
+            Self::Replies => "replies",
+            Self::Bodies => "bodies",
+            Self::JobRuns => "job_runs",
+            Self::JobSpecs => "job_specs",
+            Self::JobSchedules => "job_schedules",
+            Self::Documents => "documents",
+        }
+    }
+}
+
+/// The state cannot be read or written. The node must stop, because its state would diverge.
+#[derive(Debug, thiserror::Error)]
+pub enum TableError {
+    #[error("the database failed: check the disk")]
+    Database(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("table {} is corrupt at key {}: {problem}", table.as_str(), hex(key))]
+    Corrupt { table: StateTable, key: Vec<u8>, problem: &'static str },
+    /// The bytes have their checksum, but not a form that this version knows.
+    #[error(
+        "{place} {problem}: another version wrote it. The files are unchanged; start the newest release that has used them"
+    )]
+    OtherVersion { place: String, problem: &'static str },
+    #[error("log entry {index} {problem}")]
+    CorruptLog { index: u64, problem: &'static str },
+}
+
+impl TableError {
+    pub fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
+        Self::Corrupt { table, key: key.to_vec(), problem }
+    }
+
+    /// The disk returns other bytes than were written.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::CorruptLog { .. })
+    }
+
+    /// A row that has its checksum.
+    pub fn undecodable(table: StateTable, key: &[u8]) -> impl Fn(DecodeError) -> Self {
+        move |error| {
+            let place = format!("a row of table {} at key {}", table.as_str(), hex(key));
+            Self::OtherVersion { place, problem: error.0 }
+        }
+    }
+
+    /// A log entry that has its checksum.
+    pub fn undecodable_entry(index: u64) -> impl Fn(DecodeError) -> Self {
+        move |error| Self::OtherVersion { place: format!("log entry {index}"), problem: error.0 }
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub type Result<T> = std::result::Result<T, TableError>;
+
+/// A key and its value.
+pub type Row = (Vec<u8>, Bytes);
+
+pub trait TableReader {
+    fn value(&self, table: StateTable, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// The row with the smallest key that is at least `from`.
+    fn first(&self, table: StateTable, from: &[u8]) -> Result<Option<Row>>;
+
+    /// The content of a log entry, unless it was purged.
+    fn entry(&self, index: u64) -> Result<Option<Bytes>>;
+
+    /// All rows whose keys are at least `from`, in order.
+    fn scan(&self, table: StateTable, from: &[u8]) -> impl Iterator<Item = Result<Row>> {
+        let mut next = from.to_vec();
+        std::iter::from_fn(move || {
+            let row = self.first(table, &next).transpose()?;
+            if let Ok((key, _)) = &row {
+                // The smallest key above this one.
+                next.clear();
+                next.extend_from_slice(key);
+                next.push(0);
+            }
+            Some(row)
+        })
+    }
+
+    /// The decoded value of a row.
+    fn decoded<T: Codec>(&self, table: StateTable, key: &[u8]) -> Result<Option<T>> {
+        let Some(row) = self.value(table, key)? else { return Ok(None) };
+        decode(table, key, row).map(Some)
+    }
+}
+
+/// Decodes the value of a row.
+pub fn decode<T: Codec>(table: StateTable, key: &[u8], value: Bytes) -> Result<T> {
+    T::from_row(value).map_err(TableError::undecodable(table, key))
+}
+
+/// Reads and changes within one transaction.
+pub trait Tables: TableReader {
+    fn put(&mut self, table: StateTable, key: &[u8], value: &[u8]) -> Result<()>;
+
+    /// Does nothing if the key does not exist.
+    fn remove(&mut self, table: StateTable, key: &[u8]) -> Result<()>;
+
+    /// Removes a request of this log entry from [`StateTable::Requests`], if it is there.
+    fn forget_request(&mut self, key: &[u8], entry: u64) -> Result<()>;
+}
+
+/// Two numbers as one key, ordered by the first and then by the second.
+pub fn pair(first: u64, second: u64) -> [u8; 16] {
+    let mut key = [0; 16];
+    key[..8].copy_from_slice(&first.to_be_bytes());
+    key[8..].copy_from_slice(&second.to_be_bytes());
+    key
+}
+
+/// The numbers of [`pair`].
+pub fn unpair(key: &[u8]) -> Option<(u64, u64)> {
+    let (first, second) = key.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*first), u64::from_be_bytes(second.try_into().ok()?)))
+}
+
+#[cfg(test)]
+pub mod tests;

@@ -1,0 +1,237 @@
+//! Nodes in one process, with real disks, stores and peer ports.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::Peer;
+use slimfaas_model::request::{BodyFile, QueuedBody, StoredHead};
+use slimfaas_peer::key::{KeySource, Keys};
+use slimfaas_peer::{CallKind, PeerNetwork, PeerNetworkOptions};
+use slimfaas_runtime::drain;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use crate::bodies::{Bodies, BodiesOptions, Missing, StoredBody, UploadError};
+use crate::state::queue::command::{Command, Enqueue, Reply};
+use crate::state::queue::element::{AttemptEnd, Policy, RequestLocation};
+use crate::{AssignedRequest, DiskWriter, Effect, LOG_BYTES, Store, StoreError, StoreOptions};
+
+/// Longer than the interval of the maintenance.
+pub const WAIT: Duration = Duration::from_secs(60);
+
+/// Not a multiple of a part, and more parts than a peer's queue has.
+pub const BYTES: usize = 2_500_001;
+
+pub struct TestNode {
+    pub bodies: Bodies,
+    pub store: Store,
+    pub deliveries: mpsc::UnboundedReceiver<AssignedRequest>,
+    tasks: JoinSet<()>,
+    _drain: drain::Trigger,
+}
+
+pub struct Cluster {
+    pub nodes: BTreeMap<String, TestNode>,
+    listed: watch::Sender<Arc<[Peer]>>,
+    dir: tempfile::TempDir,
+}
+
+pub fn id(number: u8) -> RequestId {
+    RequestId([number; 16])
+}
+
+/// Bytes that differ everywhere.
+pub fn content(seed: u64) -> Vec<u8> {
+    (0..BYTES as u64).map(|at| ((at + seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
+}
+
+impl Cluster {
+    pub async fn of(names: &[&str]) -> Self {
+        let mut cluster = Self {
+            nodes: BTreeMap::new(),
+            listed: watch::Sender::new(Arc::from([])),
+            dir: tempfile::tempdir().unwrap(),
+        };
+        for name in names {
+            cluster.start(name).await;
+        }
+        cluster.until_voters(names.len()).await;
+        cluster
+    }
+
+    pub async fn start(&mut self, name: &str) {
+        self.start_with(name, 0).await;
+    }
+
+    /// `reserve`: bytes that bodies leave free on the disk.
+    pub async fn start_with(&mut self, name: &str, reserve: u64) {
+        let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
+        let listen = ([127, 0, 0, 1], 0).into();
+        let node = PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).unwrap();
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        let address = node.address();
+        self.listed.send_modify(|listed| {
+            let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
+            *listed = others.chain([Peer { name: name.into(), address, ready: true }]).collect();
+        });
+        let options = || StoreOptions {
+            name: name.into(),
+            dir: dir.clone(),
+            backend: None,
+            writer: DiskWriter::Thread,
+            transport: Arc::new(node.client()),
+            peers: self.listed.subscribe(),
+            desired: watch::Sender::default().subscribe(),
+            bootstrap_after: Duration::ZERO,
+            log_bytes: LOG_BYTES,
+        };
+        let opened = async {
+            loop {
+                // The tasks of a killed node keep its file open until each is dropped.
+                match Store::open(options()).await {
+                    Err(StoreError::Unopened(problem)) if problem.contains("already open") => {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    opened => return opened.unwrap(),
+                }
+            }
+        };
+        let opened = tokio::time::timeout(WAIT, opened).await.expect("the former node's file is released");
+        let (store, running, mut effects) = opened;
+        let (bodies, work) = Bodies::open(BodiesOptions {
+            name: name.into(),
+            dir: dir.join("bodies"),
+            reserve,
+            store: store.clone(),
+            client: Some(node.client()),
+            peers: self.listed.subscribe(),
+        })
+        .unwrap();
+        [CallKind::Raft, CallKind::Snapshot].into_iter().for_each(|kind| node.register(kind, Arc::new(store.clone())));
+        node.register(CallKind::BodyWrite, bodies.writes());
+        node.register(CallKind::BodyRead, bodies.reads());
+        let (drain, drained) = drain::channel();
+        let mut tasks = JoinSet::new();
+        let listed = self.listed.subscribe();
+        tasks.spawn(async move { node.run(listed, drained).await.unwrap() });
+        tasks.spawn(running.run(std::future::pending()));
+        tasks.spawn(work.run(std::future::pending()));
+        let (deliver, deliveries) = mpsc::unbounded_channel();
+        let of = bodies.clone();
+        tasks.spawn(async move {
+            while let Some(effect) = effects.recv().await {
+                match effect {
+                    Effect::Deliver(delivery) => drop(deliver.send(delivery)),
+                    Effect::ReleaseBody { element, .. } => of.release(element),
+                    Effect::Revoke { .. } | Effect::RevokeAll => {}
+                }
+            }
+        });
+        self.nodes.insert(name.to_owned(), TestNode { bodies, store, deliveries, tasks, _drain: drain });
+    }
+
+    /// Like `kill -9`; the address remains listed.
+    pub async fn kill(&mut self, name: &str) {
+        let mut node = self.nodes.remove(name).unwrap();
+        node.tasks.shutdown().await;
+        node.store.abort().await;
+    }
+
+    pub async fn until_voters(&self, count: usize) {
+        for node in self.nodes.values() {
+            let mut role = node.store.role();
+            let settled = role.wait_for(|role| role.voters == count && role.leader.is_some());
+            tokio::time::timeout(WAIT, settled).await.expect("the membership settles").unwrap();
+        }
+    }
+
+    pub fn bodies(&self, name: &str) -> &Bodies {
+        &self.nodes[name].bodies
+    }
+
+    pub fn path(&self, name: &str, id: RequestId) -> PathBuf {
+        self.dir.path().join(name).join("bodies").join(id.to_string())
+    }
+
+    /// Names of the files that a node has.
+    pub fn files(&self, name: &str) -> Vec<String> {
+        let entries = std::fs::read_dir(self.dir.path().join(name).join("bodies")).unwrap();
+        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    pub async fn until_files(&self, name: &str, expected: &[String]) {
+        until(&format!("{name} has {expected:?}"), || self.files(name) == expected).await;
+    }
+
+    /// Uploads through one node, and stores the element.
+    pub async fn enqueue(&self, name: &str, id: RequestId, bytes: &[u8]) -> BodyFile {
+        let stored = upload(self.bodies(name), id, bytes).await.unwrap();
+        let file = stored.file;
+        assert_eq!(self.nodes[name].propose(enqueue(id, file)).await, Reply::Done);
+        stored.keep();
+        file
+    }
+
+    /// Like the queue's worker.
+    pub async fn read(&self, name: &str, id: RequestId, file: BodyFile) -> Result<Vec<u8>, Missing> {
+        let opened = tokio::time::timeout(WAIT, self.bodies(name).open_file(id, file)).await.expect("it is opened");
+        let mut bytes = Vec::new();
+        opened?.read_to_end(&mut bytes).unwrap();
+        Ok(bytes)
+    }
+
+    /// Has a node fetch the bodies that it lacks.
+    pub fn repair(&self, name: &str) {
+        self.bodies(name).request_repair();
+    }
+}
+
+impl TestNode {
+    pub async fn propose(&self, command: Command) -> Reply {
+        self.store.propose(command, WAIT).await.unwrap()
+    }
+
+    pub async fn complete(&self, element: RequestId, attempt: u32) {
+        self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(200) }).await;
+    }
+}
+
+pub async fn upload(bodies: &Bodies, id: RequestId, bytes: &[u8]) -> Result<StoredBody, UploadError> {
+    let mut upload = bodies.upload(id, Some(bytes.len() as u64)).await?;
+    for piece in bytes.chunks(100_000) {
+        upload.write(Bytes::copy_from_slice(piece)).await?;
+    }
+    tokio::time::timeout(2 * WAIT, upload.finish()).await.expect("an upload ends")
+}
+
+pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
+    Command::Enqueue(Enqueue {
+        id,
+        function: FunctionId::new("demo", "f"),
+        policy: Policy { timeout_ms: 5000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
+        request: StoredHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
+        place: RequestLocation::default(),
+        body_file: Some(file),
+    })
+}
+
+pub fn budget(slots: u32) -> Command {
+    Command::Budget { function: FunctionId::new("demo", "f"), slots }
+}
+
+pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
+    let end = slimfaas_runtime::clock::now() + WAIT;
+    while !done() {
+        assert!(slimfaas_runtime::clock::now() < end, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

@@ -1,0 +1,286 @@
+//! Nodes in one process, with real files and a simulated network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::peer::{DesiredNodes, Peer};
+use tokio::sync::{RwLock, oneshot, watch};
+use tokio::task::JoinSet;
+
+use crate::state::queue::command::{Command, Enqueue, Reply};
+use crate::state::queue::element::{AttemptEnd, Policy, RequestLocation};
+use crate::transport::{Calling, Lane, Transport, TransportError};
+use crate::{DiskWriter, Effect, Effects, Store, StoreError, StoreOptions};
+
+pub const WAIT: Duration = Duration::from_secs(20);
+
+/// Carries calls between the nodes of one test.
+#[derive(Default)]
+pub struct Net {
+    served: Mutex<BTreeMap<SocketAddr, Store>>,
+    /// Pairs without a connection, in both orders.
+    cut: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
+    /// Calls arrive, their answers do not.
+    mute: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
+    /// Calls that carry a snapshot, made so far.
+    pub snapshot_calls: AtomicU64,
+    /// While it is locked for writing, such calls wait.
+    pub snapshots: RwLock<()>,
+}
+
+pub struct Port {
+    pub net: Arc<Net>,
+    pub at: SocketAddr,
+}
+
+impl Transport for Port {
+    fn call(&self, to: SocketAddr, lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_> {
+        if lane == Lane::Snapshot {
+            self.net.snapshot_calls.fetch_add(1, Ordering::Relaxed);
+        }
+        Box::pin(async move {
+            let _passes = if lane == Lane::Snapshot { Some(self.net.snapshots.read().await) } else { None };
+            let store = self.net.served.lock().get(&to).cloned();
+            let is_cut = || self.net.cut.lock().contains(&(self.at, to));
+            let Some(store) = store.filter(|_| !is_cut()) else {
+                return Err(TransportError::NotSent(format!("{to} is away")));
+            };
+            let answer = tokio::time::timeout(timeout, store.serve(payload)).await;
+            if is_cut() || self.net.mute.lock().contains(&(self.at, to)) {
+                return Err(TransportError::NotAnswered(format!("{to} was cut off")));
+            }
+            answer.map_err(|_late| TransportError::NotAnswered(format!("{to} is slow")))
+        })
+    }
+}
+
+pub struct TestNode {
+    pub store: Store,
+    pub effects: Effects,
+    pub at: SocketAddr,
+    stop: oneshot::Sender<()>,
+    tasks: JoinSet<()>,
+}
+
+pub struct Cluster {
+    pub net: Arc<Net>,
+    pub listed: watch::Sender<Arc<[Peer]>>,
+    desired: watch::Sender<DesiredNodes>,
+    pub dir: tempfile::TempDir,
+    pub nodes: BTreeMap<String, TestNode>,
+    next_port: u16,
+}
+
+impl Cluster {
+    pub fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let listed = watch::Sender::new(Arc::new([]) as Arc<[Peer]>);
+        Self {
+            net: Arc::default(),
+            listed,
+            desired: watch::Sender::default(),
+            dir,
+            nodes: BTreeMap::new(),
+            next_port: 1,
+        }
+    }
+
+    pub async fn of(names: &[&str]) -> Self {
+        let mut cluster = Self::new();
+        for name in names {
+            cluster.start(name).await;
+        }
+        cluster.until_voters(names.len()).await;
+        cluster
+    }
+
+    pub async fn start(&mut self, name: &str) {
+        // Like a pod, it returns with another address.
+        let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
+        self.next_port += 1;
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        self.list(name, Some(at));
+        let opened = async {
+            loop {
+                // The tasks of a killed node keep its file open until each is dropped.
+                match open(&self.net, name, &dir, at, self.listed.subscribe(), self.desired.subscribe()).await {
+                    Err(StoreError::Unopened(problem)) if problem.contains("already open") => {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    opened => return opened.unwrap(),
+                }
+            }
+        };
+        let node = tokio::time::timeout(WAIT, opened).await.expect("the former node's file is released");
+        self.nodes.insert(name.to_owned(), node);
+    }
+
+    pub fn list(&self, name: &str, at: Option<SocketAddr>) {
+        self.listed.send_modify(|listed| {
+            let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
+            let this = at.map(|address| Peer { name: name.into(), address, ready: true });
+            *listed = others.chain(this).collect();
+        });
+    }
+
+    /// Reports to the nodes that these are desired.
+    pub fn scale_to(&self, names: &[&str]) {
+        self.desired.send_replace(DesiredNodes::named(names.iter().map(|name| (*name).into())));
+    }
+
+    /// Ends a node's tasks without notice to its peers, like `kill -9`.
+    pub async fn kill(&mut self, name: &str) {
+        let mut node = self.nodes.remove(name).unwrap();
+        self.net.served.lock().remove(&node.at);
+        node.tasks.shutdown().await;
+        node.store.abort().await;
+    }
+
+    /// Stops a node in an orderly way.
+    pub async fn stop(&mut self, name: &str) {
+        let mut node = self.nodes.remove(name).unwrap();
+        node.stop.send(()).unwrap();
+        node.tasks.join_next().await.unwrap().unwrap();
+        self.net.served.lock().remove(&node.at);
+    }
+
+    pub fn store(&self, name: &str) -> Store {
+        self.nodes[name].store.clone()
+    }
+
+    /// Disconnects a node from all others, or connects it again.
+    pub fn cut(&self, name: &str, is_cut: bool) {
+        let at = self.nodes[name].at;
+        let mut cut = self.net.cut.lock();
+        for node in self.nodes.values().filter(|node| node.at != at) {
+            for pair in [(at, node.at), (node.at, at)] {
+                if is_cut {
+                    cut.insert(pair);
+                } else {
+                    cut.remove(&pair);
+                }
+            }
+        }
+    }
+
+    /// Drops the answers to one node's calls.
+    pub fn mute(&self, name: &str, is_mute: bool) {
+        let at = self.nodes[name].at;
+        let mut mute = self.net.mute.lock();
+        for node in self.nodes.values() {
+            if is_mute {
+                mute.insert((at, node.at));
+            } else {
+                mute.remove(&(at, node.at));
+            }
+        }
+    }
+
+    pub async fn until_voters(&self, count: usize) {
+        for node in self.nodes.values() {
+            let mut role = node.store.role();
+            let settled = role.wait_for(|role| role.voters == count && role.leader.is_some());
+            tokio::time::timeout(WAIT, settled).await.expect("the membership settles").unwrap();
+        }
+    }
+
+    /// The name of a node that considers itself the leader.
+    pub async fn leader(&self) -> String {
+        let found = async {
+            loop {
+                for (name, node) in &self.nodes {
+                    if node.store.role().borrow().leads {
+                        return name.clone();
+                    }
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(WAIT, found).await.expect("a leader is elected")
+    }
+}
+
+pub async fn open(
+    net: &Arc<Net>,
+    name: &str,
+    dir: &Path,
+    at: SocketAddr,
+    peers: watch::Receiver<Arc<[Peer]>>,
+    desired: watch::Receiver<DesiredNodes>,
+) -> Result<TestNode, StoreError> {
+    let options = StoreOptions {
+        name: name.into(),
+        dir: dir.to_owned(),
+        backend: None,
+        writer: DiskWriter::Thread,
+        transport: Arc::new(Port { net: Arc::clone(net), at }),
+        peers,
+        desired,
+        bootstrap_after: Duration::ZERO,
+        log_bytes: 1 << 20,
+    };
+    let (store, running, effects) = Store::open(options).await?;
+    net.served.lock().insert(at, store.clone());
+    let (stop, stopped) = oneshot::channel();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(running.run(async {
+        let _dropped = stopped.await.is_err();
+    }));
+    Ok(TestNode { store, effects, at, stop, tasks })
+}
+
+pub fn id(number: u64) -> RequestId {
+    RequestId(u128::from(number).to_be_bytes())
+}
+
+pub fn function(name: &str) -> FunctionId {
+    FunctionId::new("demo", name)
+}
+
+pub fn enqueue(number: u64, name: &str) -> Command {
+    let policy = Policy { timeout_ms: 5000, retry_delays_ms: vec![50], retry_statuses: vec![500] };
+    let request = number.to_be_bytes().repeat(128).into();
+    Command::Enqueue(Enqueue {
+        id: id(number),
+        function: function(name),
+        policy,
+        request,
+        place: RequestLocation::default(),
+        body_file: None,
+    })
+}
+
+pub fn budget(name: &str, slots: u32) -> Command {
+    Command::Budget { function: function(name), slots }
+}
+
+impl TestNode {
+    pub async fn propose(&self, command: Command) -> Reply {
+        self.store.propose(command, WAIT).await.unwrap()
+    }
+
+    /// The next delivery: its element and try.
+    pub async fn delivery(&mut self) -> (RequestId, u32, u32) {
+        loop {
+            let effect =
+                tokio::time::timeout(WAIT, self.effects.recv()).await.expect("something is delivered").unwrap();
+            if let Effect::Deliver(delivery) = effect {
+                let assignment = delivery.assignment;
+                return (assignment.element, assignment.attempt, assignment.try_number);
+            }
+        }
+    }
+
+    pub async fn complete(&self, element: RequestId, attempt: u32, status: u16) -> Reply {
+        self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(status) }).await
+    }
+}

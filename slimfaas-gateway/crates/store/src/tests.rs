@@ -1,0 +1,4 @@
+pub(crate) mod disk;
+mod many;
+mod one;
+mod power;

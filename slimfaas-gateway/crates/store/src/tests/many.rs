@@ -1,0 +1,349 @@
+//! Several nodes: no fault of one of them loses an acknowledged request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::StoreError;
+use crate::state::queue::command::{Command, Enqueue, Reply};
+use crate::test_util::cluster::{Cluster, WAIT, budget, enqueue, function, id};
+
+#[tokio::test]
+async fn every_node_proposes_and_delivers() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let names = ["a", "b", "c"];
+    cluster.nodes["a"].propose(budget("f", 3)).await;
+    for (number, name) in (1..).zip(names) {
+        assert_eq!(cluster.nodes[name].propose(enqueue(number, "f")).await, Reply::Done);
+    }
+    let mut delivered = BTreeSet::new();
+    for name in names {
+        let node = cluster.nodes.get_mut(name).unwrap();
+        let (element, attempt, _) = node.delivery().await;
+        delivered.insert(element);
+        assert_eq!(node.complete(element, attempt, 200).await, Reply::Done);
+    }
+    assert_eq!(delivered, [1, 2, 3].map(id).into(), "one each");
+    for name in names {
+        let store = cluster.store(name);
+        store.catch_up(WAIT).await.unwrap();
+        assert_eq!(store.totals(), (0, 0));
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_requests_survive_the_leader() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    for number in 1..=20 {
+        cluster.nodes["b"].propose(enqueue(number, "f")).await;
+    }
+    let leader = cluster.leader().await;
+    cluster.kill(&leader).await;
+    let began = slimfaas_runtime::clock::now();
+    let survivor = cluster.nodes.keys().next().unwrap().clone();
+    assert_eq!(cluster.nodes[&survivor].propose(enqueue(21, "f")).await, Reply::Done);
+    let took = slimfaas_runtime::clock::now() - began;
+    assert!(took < Duration::from_secs(3), "{took:?} until another node led");
+    let store = cluster.store(&survivor);
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 21);
+    // The former leader returns and catches up.
+    cluster.start(&leader).await;
+    cluster.store(&leader).catch_up(WAIT).await.unwrap();
+    assert_eq!(cluster.store(&leader).queue(&function("f")).unwrap().ready, 21);
+}
+
+#[tokio::test]
+async fn redelivers_what_a_lost_node_was_delivering() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.nodes["a"].propose(budget("f", 3)).await;
+    for number in 1..=3 {
+        cluster.nodes["a"].propose(enqueue(number, "f")).await;
+    }
+    let lost = ["a", "b", "c"].into_iter().find(|name| !cluster.store(name).role().borrow().leads).unwrap();
+    let (element, ..) = cluster.nodes.get_mut(lost).unwrap().delivery().await;
+    cluster.kill(lost).await;
+    let mut again = BTreeSet::new();
+    for node in cluster.nodes.values_mut() {
+        let (own, attempt, _) = node.delivery().await;
+        again.insert(own);
+        node.complete(own, attempt, 200).await;
+    }
+    let found = async {
+        loop {
+            for node in cluster.nodes.values_mut() {
+                if let Ok(next) = tokio::time::timeout(Duration::from_millis(50), node.delivery()).await {
+                    return next;
+                }
+            }
+        }
+    };
+    let (redelivered, attempt, try_number) = tokio::time::timeout(WAIT, found).await.unwrap();
+    assert_eq!((redelivered, attempt, try_number), (element, 2, 1));
+}
+
+#[tokio::test]
+async fn a_minority_acknowledges_nothing() {
+    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let leader = cluster.leader().await;
+    cluster.cut(&leader, true);
+    let alone = cluster.store(&leader);
+    let answered = alone.propose(enqueue(1, "f"), Duration::from_secs(2)).await;
+    assert!(matches!(answered, Err(StoreError::Unknown | StoreError::NotAccepted)), "{answered:?}");
+    assert_eq!(alone.catch_up(Duration::from_millis(500)).await, Err(StoreError::NotAccepted));
+    assert_eq!(alone.totals(), (0, 0));
+    cluster.cut(&leader, false);
+    alone.catch_up(WAIT).await.unwrap();
+    assert_eq!(alone.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
+}
+
+#[tokio::test]
+async fn a_proposal_whose_answer_is_lost_is_applied_once() {
+    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let leader = cluster.leader().await;
+    let follower = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
+    let store = cluster.store(follower);
+    store.propose(budget("f", 1), WAIT).await.unwrap();
+    cluster.mute(follower, true);
+    let proposing = tokio::time::timeout(WAIT, store.propose(enqueue(1, "f"), WAIT));
+    let (reply, ()) = tokio::join!(proposing, async {
+        // Meanwhile the element is stored and deleted, so that only the batch's number shows the repetition.
+        let applied = async {
+            let leader = cluster.store(&leader);
+            while leader.element(id(1)).unwrap().is_none() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            let complete = Command::Delete(id(1));
+            leader.propose(complete, WAIT).await.unwrap();
+        };
+        tokio::time::timeout(WAIT, applied).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        cluster.mute(follower, false);
+    });
+    assert_eq!(reply.unwrap(), Ok(Reply::Done));
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().totals.enqueued, 1);
+    assert_eq!(store.totals(), (0, 0));
+}
+
+#[tokio::test]
+async fn grows_to_five_nodes_and_shrinks_to_one() {
+    let mut cluster = Cluster::of(&["a"]).await;
+    cluster.nodes["a"].propose(enqueue(1, "f")).await;
+    for name in ["b", "c", "d", "e"] {
+        cluster.start(name).await;
+    }
+    cluster.until_voters(5).await;
+    let names = ["a", "b", "c", "d", "e"];
+    for size in (1..5).rev() {
+        cluster.scale_to(&names[..size]);
+        cluster.stop(names[size]).await;
+        cluster.list(names[size], None);
+    }
+    cluster.until_voters(1).await;
+    let store = cluster.store("a");
+    assert_eq!(store.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 2);
+}
+
+#[tokio::test]
+async fn scales_from_three_to_one_with_a_killed_node() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.nodes["a"].propose(enqueue(1, "f")).await;
+    cluster.scale_to(&["a"]);
+    cluster.until_voters(1).await;
+    cluster.kill("b").await;
+    cluster.stop("c").await;
+    let store = cluster.store("a");
+    assert_eq!(store.propose(enqueue(2, "f"), WAIT).await, Ok(Reply::Done));
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 2);
+}
+
+#[tokio::test]
+async fn loses_nothing_when_all_stop_and_one_disk_is_lost() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    for number in 1..=10 {
+        cluster.nodes["a"].propose(enqueue(number, "f")).await;
+    }
+    for name in ["a", "b", "c"] {
+        cluster.stop(name).await;
+    }
+    std::fs::remove_dir_all(cluster.dir.path().join("c")).unwrap();
+    cluster.start("a").await;
+    cluster.start("b").await;
+    cluster.until_voters(3).await;
+    let store = cluster.store("a");
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 10);
+}
+
+#[tokio::test]
+async fn updates_two_nodes_in_turn_without_volumes() {
+    let mut cluster = Cluster::of(&["a", "b"]).await;
+    cluster.until_voters(2).await;
+    cluster.nodes["a"].propose(enqueue(1, "f")).await;
+    for name in ["b", "a"] {
+        cluster.stop(name).await;
+        std::fs::remove_dir_all(cluster.dir.path().join(name)).unwrap();
+        cluster.start(name).await;
+        cluster.until_voters(2).await;
+    }
+    let store = cluster.store("a");
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 1);
+}
+
+#[tokio::test]
+async fn a_node_that_lost_its_disk_joins_as_a_new_node() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    for number in 1..=10 {
+        cluster.nodes["a"].propose(enqueue(number, "f")).await;
+    }
+    let former = cluster.store("c").me().node;
+    cluster.kill("c").await;
+    std::fs::remove_file(cluster.dir.path().join("c/store.redb")).unwrap();
+    cluster.start("c").await;
+    let store = cluster.store("c");
+    assert_ne!(store.me().node, former);
+    let takes_over = async {
+        store.catch_up(WAIT).await.unwrap();
+        while store.replaces_a_voter() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, takes_over).await.expect("its former disk loses the vote");
+    assert!(store.voters().contains_key(&store.me().node), "its new disk has the vote");
+    cluster.until_voters(3).await;
+    let is_in = store.propose(enqueue(11, "f"), WAIT).await;
+    assert_eq!(is_in, Ok(Reply::Done));
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().ready, 11);
+    assert_eq!(store.request(id(3)).unwrap().unwrap(), 3_u64.to_be_bytes().repeat(128));
+}
+
+#[tokio::test]
+async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.nodes["a"].propose(enqueue(1, "f")).await;
+    let before = cluster.store("c").role().borrow().last_log;
+    cluster.kill("c").await;
+    // Until the log that the node lacks is purged.
+    let enough = async {
+        for number in 2.. {
+            cluster.nodes["a"].propose(enqueue(number, "f")).await;
+            let kept = cluster.nodes.values().all(|node| node.store.first_log() > before);
+            if kept {
+                return number;
+            }
+        }
+        unreachable!("numbers do not end")
+    };
+    let last = tokio::time::timeout(3 * WAIT, enough).await.expect("the log's front is removed");
+    // The leader backs off while the node is away.
+    let offered = || cluster.net.snapshot_calls.load(Ordering::Relaxed);
+    let before = offered();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(offered() - before <= 20, "{} in a second", offered() - before);
+    cluster.start("c").await;
+    let store = cluster.store("c");
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.queue(&function("f")).unwrap().ready, last);
+    assert_eq!(store.request(id(2)).unwrap().unwrap(), 2_u64.to_be_bytes().repeat(128));
+    // Until the node has registered its new incarnation, its peers get the deliveries.
+    let delivered = async {
+        for slots in 1.. {
+            cluster.nodes["a"].propose(budget("f", slots)).await;
+            let delivery = cluster.nodes.get_mut("c").unwrap().delivery();
+            if let Ok(delivery) = tokio::time::timeout(Duration::from_millis(100), delivery).await {
+                return delivery;
+            }
+        }
+        unreachable!("numbers do not end")
+    };
+    let (element, attempt, _) = tokio::time::timeout(WAIT, delivered).await.expect("it delivers");
+    assert_eq!(cluster.nodes["c"].complete(element, attempt, 200).await, Reply::Done);
+}
+
+#[tokio::test]
+async fn keeps_the_log_for_a_node_that_receives_a_snapshot() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let known = cluster.store("c").role().borrow().last_log;
+    cluster.kill("c").await;
+    cluster.list("c", None);
+    // Each time several times the log that is kept.
+    write_much(&cluster, 1).await;
+    until_purged(&cluster, known).await;
+    let net = Arc::clone(&cluster.net);
+    let offered = || net.snapshot_calls.load(Ordering::Relaxed);
+    let (before, transfer) = (offered(), net.snapshots.write().await);
+    cluster.start("c").await;
+    let begins = async {
+        while offered() == before {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, begins).await.expect("a snapshot is sent");
+    write_much(&cluster, 2).await;
+    drop(transfer);
+    cluster.store("c").catch_up(WAIT).await.unwrap();
+    assert_eq!(cluster.store("c").queue(&function("f")).unwrap().ready, 2 * MANY);
+    // Three requests a chunk. A second snapshot would have twice as many.
+    assert!(offered() - before <= MANY / 2, "{} chunks", offered() - before);
+}
+
+const MANY: u64 = 20;
+
+/// Stores requests of 4 MiB together.
+async fn write_much(cluster: &Cluster, time: u64) {
+    for number in 0..MANY {
+        let Command::Enqueue(enqueue) = enqueue(time * MANY + number, "f") else { unreachable!() };
+        let large = Enqueue { request: vec![0; 200 << 10].into(), ..enqueue };
+        assert_eq!(cluster.nodes["a"].propose(Command::Enqueue(large)).await, Reply::Done);
+    }
+}
+
+/// Waits until the log of each node begins after this entry.
+async fn until_purged(cluster: &Cluster, index: u64) {
+    let purged = async {
+        while !cluster.nodes.values().all(|node| node.store.first_log() > index) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, purged).await.expect("the log's front is removed");
+}
+
+#[tokio::test]
+async fn restores_corrupt_files_from_the_peers() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    for number in 1..=50 {
+        cluster.nodes["a"].propose(enqueue(number, "f")).await;
+    }
+    cluster.store("c").catch_up(WAIT).await.unwrap();
+    cluster.kill("c").await;
+    let dir = cluster.dir.path().join("c");
+    flip_bit(&dir, &40_u64.to_be_bytes().repeat(128)).await;
+    cluster.start("c").await;
+    cluster.until_voters(3).await;
+    let store = cluster.store("c");
+    store.catch_up(WAIT).await.unwrap();
+    assert_eq!(store.request(id(40)).unwrap().unwrap(), 40_u64.to_be_bytes().repeat(128));
+    for kept in ["store.redb.damaged", "store.log.damaged"] {
+        assert!(dir.join(kept).try_exists().unwrap(), "corrupt files are kept: {kept}");
+    }
+}
+
+/// In the log of a killed node, once its files are closed.
+async fn flip_bit(dir: &std::path::Path, within: &[u8]) {
+    let closed = async {
+        while !crate::raft::tests::is_closed(&dir.join("store.redb")) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, closed).await.unwrap();
+    let file = dir.join("store.log");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let at = bytes.windows(within.len()).position(|window| window == within).expect("it is stored");
+    bytes[at] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}

@@ -1,0 +1,58 @@
+//! How the store reaches peers: one call, one answer. The peer port authenticates both sides.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use slimfaas_peer::{CallError, CallKind, PeerClient, PeerService, ServiceFuture};
+use slimfaas_runtime::clock;
+
+use super::Store;
+
+pub trait Transport: Send + Sync + 'static {
+    /// Sends a call to the peer port at `to`, where [`Store::serve`] answers it.
+    fn call(&self, to: SocketAddr, lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_>;
+}
+
+pub type Calling<'a> = BoxFuture<'a, Result<Bytes, TransportError>>;
+
+/// Snapshots must not delay Raft's other calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    Raft,
+    Snapshot,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    #[error("peer cannot be reached: {0}")]
+    NotSent(String),
+    /// The peer may have received the call.
+    #[error("peer did not answer: {0}")]
+    NotAnswered(String),
+}
+
+impl Transport for PeerClient {
+    fn call(&self, to: SocketAddr, lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_> {
+        let kind = match lane {
+            Lane::Raft => CallKind::Raft,
+            Lane::Snapshot => CallKind::Snapshot,
+        };
+        Box::pin(async move {
+            let called = PeerClient::call(self, to, kind, payload, clock::now() + timeout).await;
+            called.map_err(|error| match error {
+                CallError::NotDone(why) => TransportError::NotSent(why.to_string()),
+                CallError::Unknown(_) | CallError::Failed(_) => TransportError::NotAnswered(error.to_string()),
+            })
+        })
+    }
+}
+
+/// Registered for [`CallKind::Raft`] and [`CallKind::Snapshot`].
+impl PeerService for Store {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move { Ok(Store::serve(self, request).await) })
+    }
+}

@@ -1,0 +1,378 @@
+//! The current functions. Clusters write them; everything else reads them without locks.
+//!
+//! A change costs time in proportion to the functions that changed: readers that follow the table ask for the ids with
+//! [`Table::changed_since`].
+
+pub mod activity;
+pub mod cluster;
+pub mod edges;
+pub mod freezing;
+pub mod places;
+pub mod probe;
+pub mod start;
+pub mod turns;
+pub mod view;
+pub mod wake;
+pub mod work;
+
+use std::collections::btree_map::{self, BTreeMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_runtime::clock::Instant;
+use tokio::sync::{Notify, watch};
+
+use crate::activity::Live;
+use crate::places::{Division, Gateways};
+use crate::start::StartPhase;
+use crate::view::{Endpoint, Function, Pod, View};
+
+/// Ids of changed functions that are kept for readers; a reader that is further behind reads the whole view.
+const CHANGES_KEPT: usize = 1024;
+
+/// Everything that a cluster knows of one function.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FunctionReport {
+    pub id: FunctionId,
+    pub kind: WorkloadKind,
+    pub spec: Arc<FunctionSpec>,
+    pub problems: Arc<[Problem]>,
+    /// Of the container that serves; locally the command.
+    pub image: Option<Arc<str>>,
+    pub replicas_requested: u32,
+    pub autoscaler: Option<Arc<Autoscaler>>,
+    pub pods: Vec<Pod>,
+}
+
+/// Identifies the caller of an accepted connection by its addresses, for connections without an identity tag. May take
+/// milliseconds, so it is only asked when the answer matters.
+pub trait CallerIndex: Send + Sync + 'static {
+    fn identify(&self, peer: SocketAddr, local: SocketAddr) -> BoxFuture<'_, Caller>;
+
+    /// The same where the answer needs no waiting; `None`: it does.
+    fn identify_now(&self, _peer: SocketAddr) -> Option<Caller> {
+        None
+    }
+}
+
+/// Finds a caller by the identity that the kernel has proven. Never waits: it is asked for every request of a private
+/// path.
+pub trait IdentityIndex: Send + Sync + 'static {
+    fn caller(&self, identity: u32) -> Caller;
+}
+
+pub struct Table {
+    entries: Mutex<Entries>,
+    view: ArcSwap<View>,
+    /// Number of changes so far.
+    generation: watch::Sender<u64>,
+    /// Notified when a quiet function is called.
+    news: Arc<Notify>,
+    /// Limits on parallel calls are shared with other gateways.
+    shares_limits: AtomicBool,
+    short: Mutex<BTreeSet<FunctionId>>,
+    shortage: Notify,
+}
+
+struct Entries {
+    functions: BTreeMap<FunctionId, Entry>,
+    /// The latest changes, oldest first.
+    changed: VecDeque<FunctionId>,
+    /// Pairs of a caller and a function that are counted.
+    pairs: Arc<AtomicU32>,
+    division: Division,
+}
+
+struct Entry {
+    report: FunctionReport,
+    live: Arc<Live>,
+    endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
+}
+
+impl Table {
+    /// `own_namespace`: its functions are reached without naming the namespace.
+    pub fn new(own_namespace: &str) -> Arc<Self> {
+        let (functions, changed, pairs) = Default::default();
+        Arc::new(Self {
+            entries: Mutex::new(Entries { functions, changed, pairs, division: Division::sole() }),
+            view: ArcSwap::from_pointee(View::new(own_namespace)),
+            generation: watch::Sender::new(0),
+            news: Arc::default(),
+            shares_limits: AtomicBool::new(false),
+            short: Mutex::default(),
+            shortage: Notify::new(),
+        })
+    }
+
+    /// Limits on parallel calls hold over these gateways together from now on. Where this one's part grows, others may be
+    /// using the places: `concurrency_limit` gets them.
+    pub fn share_limits(&self, gateways: Gateways) {
+        self.shares_limits.store(gateways.names().len() > 1, Ordering::Relaxed);
+        let mut entries = self.entries.lock();
+        entries.division = Division { gateways, is_agreed: false };
+        let view = self.view();
+        view.iter().filter(|function| function.is_limited()).for_each(|function| entries.division.apply(function));
+    }
+
+    /// The gateways that share the limits.
+    pub fn gateways(&self) -> Gateways {
+        self.entries.lock().division.gateways.clone()
+    }
+
+    /// `None`: other gateways share the limits.
+    pub fn while_shared_by<T>(&self, gateways: &Gateways, act: impl FnOnce() -> T) -> Option<T> {
+        let entries = self.entries.lock();
+        (entries.division.gateways == *gateways).then(act)
+    }
+
+    /// All of these gateways share the limits with exactly each other.
+    pub fn agree(&self, gateways: &Gateways) {
+        let division = &mut self.entries.lock().division;
+        division.is_agreed = division.gateways == *gateways;
+    }
+
+    /// A call waits for a place of the function.
+    pub fn note_shortage(&self, function: &Function) {
+        if self.shares_limits.load(Ordering::Relaxed) && function.is_limited() {
+            self.short.lock().insert(function.id.clone());
+            self.shortage.notify_one();
+        }
+    }
+
+    /// Waits until calls wait for places, and returns the functions.
+    pub async fn shortages(&self) -> BTreeSet<FunctionId> {
+        loop {
+            let short = std::mem::take(&mut *self.short.lock());
+            if !short.is_empty() {
+                return short;
+            }
+            self.shortage.notified().await;
+        }
+    }
+
+    /// The current view; hold it for one decision, not across waits.
+    pub fn view(&self) -> arc_swap::Guard<Arc<View>> {
+        self.view.load()
+    }
+
+    /// Reports that functions have changed; [`Self::changed_since`] returns which.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.generation.subscribe()
+    }
+
+    /// Functions that were inserted, changed or removed since `generation`, which becomes the current one. `None`: too
+    /// many, so all may have changed. Read the view afterwards.
+    pub fn changed_since(&self, generation: &mut u64) -> Option<BTreeSet<FunctionId>> {
+        let entries = self.entries.lock();
+        let current = *self.generation.borrow();
+        let count = usize::try_from(current - std::mem::replace(generation, current)).ok()?;
+        let first = entries.changed.len().checked_sub(count)?;
+        Some(entries.changed.range(first..).cloned().collect())
+    }
+
+    /// Notified when a function is called on this node after [`Live::await_news`].
+    pub fn news(&self) -> Arc<Notify> {
+        Arc::clone(&self.news)
+    }
+
+    /// Inserts or replaces one function.
+    pub fn put(&self, report: FunctionReport) {
+        self.update(vec![report], &[]);
+    }
+
+    /// Removes a function. Running requests finish; waiting ones are notified.
+    pub fn remove(&self, id: &FunctionId) {
+        self.update(Vec::new(), std::slice::from_ref(id));
+    }
+
+    /// Inserts or replaces some functions and then removes others, in one new view.
+    pub fn update(&self, reports: Vec<FunctionReport>, removed: &[FunctionId]) {
+        let entries = &mut *self.entries.lock();
+        let pairs = Arc::clone(&entries.pairs);
+        let (mut changed, mut retired) = (Vec::new(), Vec::new());
+        for report in reports {
+            let entry = match entries.functions.entry(report.id.clone()) {
+                btree_map::Entry::Occupied(known) if known.get().report == report => continue,
+                btree_map::Entry::Occupied(known) => {
+                    let known = known.into_mut();
+                    known.report = report;
+                    known
+                }
+                btree_map::Entry::Vacant(vacant) => {
+                    let live = Arc::new(Live::new(Arc::clone(&self.news), &pairs));
+                    vacant.insert(Entry { report, live, endpoints: HashMap::new() })
+                }
+            };
+            let function = entry.reading(&mut retired);
+            entries.division.apply(&function);
+            changed.push(Arc::new(function));
+        }
+        let gone: Vec<Entry> = removed.iter().filter_map(|id| entries.functions.remove(id)).collect();
+        if changed.is_empty() && gone.is_empty() {
+            return;
+        }
+        retired.extend(gone.iter().flat_map(|entry| entry.endpoints.values().cloned()));
+        let lives = changed.iter().map(|function| &function.live).chain(gone.iter().map(|entry| &entry.live));
+        let lives: Vec<Arc<Live>> = lives.cloned().collect();
+        let ids = changed.iter().map(|function| &function.id).chain(gone.iter().map(|entry| &entry.report.id));
+        entries.changed.extend(ids.cloned().collect::<Vec<_>>());
+        let surplus = entries.changed.len().saturating_sub(CHANGES_KEPT);
+        entries.changed.drain(..surplus);
+        self.view.store(Arc::new(self.view.load().with(changed, removed)));
+        // After the store: a request that finds an endpoint retired finds a view without it.
+        retired.iter().for_each(|endpoint| endpoint.retire());
+        self.generation.send_modify(|generation| *generation += lives.len() as u64);
+        lives.iter().for_each(|live| live.wake_waiters());
+    }
+
+    /// Records that a function's start has reached a step.
+    pub fn note_start(&self, id: &FunctionId, phase: StartPhase, at: Instant) {
+        if let Some(function) = self.view().function(id).filter(|function| function.endpoints.is_empty()) {
+            function.live.start.reach(phase, at);
+        }
+    }
+}
+
+impl Entry {
+    /// Endpoints keep their identity (and their counters) for as long as the same pod is reached in the same way.
+    fn reading(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
+        let mut kept: HashMap<Arc<str>, Arc<Endpoint>> = HashMap::new();
+        let mut ready: Vec<Arc<Endpoint>> = Vec::new();
+        for pod in &self.report.pods {
+            let Some(address) = pod.address.as_ref().filter(|_| pod.is_ready()) else { continue };
+            let protocol = self.report.spec.protocol;
+            let same =
+                |e: &&Arc<Endpoint>| e.address == *address && e.base_path == pod.base_path && e.protocol == protocol;
+            let endpoint = match self.endpoints.get(&pod.name).filter(same) {
+                Some(endpoint) => Arc::clone(endpoint),
+                None => Arc::new(Endpoint::new(&pod.name, address.clone(), pod.base_path.clone(), protocol)),
+            };
+            kept.insert(Arc::clone(&pod.name), Arc::clone(&endpoint));
+            ready.push(endpoint);
+        }
+        let left = |(pod, endpoint): (Arc<str>, Arc<Endpoint>)| {
+            let stays = kept.get(&pod).is_some_and(|same| Arc::ptr_eq(same, &endpoint));
+            (!stays).then_some(endpoint)
+        };
+        if kept.is_empty() && !self.endpoints.is_empty() {
+            self.live.start.clear();
+        }
+        if self.report.replicas_requested > 0 || !self.report.pods.is_empty() {
+            self.live.note_replicas();
+        }
+        retired.extend(self.endpoints.drain().filter_map(left));
+        self.endpoints = kept;
+        Function {
+            id: self.report.id.clone(),
+            kind: self.report.kind,
+            spec: Arc::clone(&self.report.spec),
+            problems: Arc::clone(&self.report.problems),
+            image: self.report.image.clone(),
+            replicas_requested: self.report.replicas_requested,
+            autoscaler: self.report.autoscaler.clone(),
+            pods: self.report.pods.clone(),
+            endpoints: ready.into(),
+            live: Arc::clone(&self.live),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn report(id: FunctionId, replicas_requested: u32) -> FunctionReport {
+        FunctionReport {
+            id,
+            kind: WorkloadKind::Deployment,
+            spec: Arc::default(),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested,
+            autoscaler: None,
+            pods: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn plain_name_means_the_own_namespace() {
+        let table = Table::new("own");
+        for (namespace, name) in [("own", "a"), ("own", "a.b"), ("b", "a"), ("c", "a.b")] {
+            table.put(report(FunctionId::new(namespace, name), 0));
+        }
+        let view = table.view();
+        let route = |name: &str| view.route(name).map(|function| function.id.to_string());
+        for (name, expected) in [
+            ("a", Some("own/a")),
+            ("a.own", Some("own/a")),
+            ("a.b", Some("own/a.b")),
+            ("a.b.own", Some("own/a.b")),
+            ("a.b.c", Some("c/a.b")),
+            ("a.c", None),
+            ("b", None),
+            ("A", None),
+            ("", None),
+            (".", None),
+        ] {
+            assert_eq!(route(name).as_deref(), expected, "{name}");
+        }
+    }
+
+    proptest! {
+        /// A view that is updated change by change holds what a map of all functions holds.
+        #[test]
+        fn views_follow_all_changes(changes in proptest::collection::vec((0..600_usize, 0..4_u32), 0..1500)) {
+            let table = Table::new("own");
+            let id = |number: usize| FunctionId::new(["own", "other"][number % 2], &format!("f{number}"));
+            let (mut model, mut changed, mut generation) = (BTreeMap::new(), BTreeSet::new(), 0);
+            for (step, (number, replicas)) in changes.into_iter().enumerate() {
+                let id = id(number);
+                // Zero stands for its removal.
+                let former = if replicas == 0 {
+                    table.remove(&id);
+                    model.remove(&id)
+                } else {
+                    table.put(report(id.clone(), replicas));
+                    model.insert(id.clone(), replicas)
+                };
+                if former != (replicas > 0).then_some(replicas) {
+                    changed.insert(id);
+                }
+                if step % 3 == 0 {
+                    prop_assert_eq!(table.changed_since(&mut generation), Some(std::mem::take(&mut changed)));
+                }
+            }
+            let view = table.view();
+            let shown = view.functions().iter().map(|function| (function.id.clone(), function.replicas_requested));
+            prop_assert!(shown.eq(model.clone()));
+            for (id, replicas) in &model {
+                prop_assert_eq!(view.function(id).map(|function| function.replicas_requested), Some(*replicas));
+            }
+        }
+    }
+
+    #[test]
+    fn reader_that_is_far_behind_reads_everything() {
+        let table = Table::new("own");
+        let (mut early, mut late) = (0, 0);
+        table.put(report(FunctionId::new("own", "first"), 1));
+        assert_eq!(table.changed_since(&mut early).map(|changed| changed.len()), Some(1));
+        let reports = (0..CHANGES_KEPT).map(|number| report(FunctionId::new("own", &number.to_string()), 1));
+        table.update(reports.collect(), &[]);
+        assert_eq!(table.changed_since(&mut early).map(|changed| changed.len()), Some(CHANGES_KEPT));
+        assert_eq!(table.changed_since(&mut late), None);
+        assert_eq!(table.changed_since(&mut late), Some(BTreeSet::new()));
+    }
+}

@@ -1,0 +1,199 @@
+//! Where the time of a function's start goes: each step is recorded when it is seen, and read once a call was
+//! forwarded.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_runtime::clock::Instant;
+
+/// Steps from a decision to a replica that serves, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StartPhase {
+    /// The cluster is asked for replicas.
+    Requested,
+    /// The cluster has accepted the request.
+    Accepted,
+    /// A replica is assigned to a node.
+    Scheduled,
+    /// The process of a replica runs.
+    Started,
+    /// A replica answers the gateway's probe.
+    Listening,
+}
+
+const PHASES: usize = 5;
+
+/// When a function's present or last start reached each step.
+#[derive(Default)]
+pub struct StartTrace(Mutex<[Option<Instant>; PHASES]>);
+
+impl StartTrace {
+    /// Records a step, and with it all steps between it and the request; the first time of each counts.
+    pub fn reach(&self, phase: StartPhase, at: Instant) {
+        let mut marks = self.0.lock();
+        let first = match phase {
+            StartPhase::Requested => {
+                *marks = [None; PHASES];
+                phase
+            }
+            StartPhase::Accepted => phase,
+            // Steps may be seen together: a replica that runs was scheduled.
+            _ => StartPhase::Scheduled,
+        };
+        for mark in &mut marks[first as usize..=phase as usize] {
+            mark.get_or_insert(at);
+        }
+    }
+
+    /// The last step that the present start has reached.
+    pub fn reached(&self) -> Option<StartPhase> {
+        const ALL: [StartPhase; PHASES] = [
+            StartPhase::Requested,
+            StartPhase::Accepted,
+            StartPhase::Scheduled,
+            StartPhase::Started,
+            StartPhase::Listening,
+        ];
+        let marks = self.0.lock();
+        ALL.into_iter().zip(*marks).rfind(|(_, mark)| mark.is_some()).map(|(phase, _)| phase)
+    }
+
+    /// The last replica is gone.
+    pub fn clear(&self) {
+        *self.0.lock() = [None; PHASES];
+    }
+
+    /// What a call waited for that began at `began` and got its replica at `now`. Steps before `began` cost it nothing.
+    pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
+        let marks = *self.0.lock();
+        let mut reached = began;
+        let mut parts = [Duration::ZERO; ColdStart::PARTS.len()];
+        for (part, mark) in parts.iter_mut().zip(marks.into_iter().chain([Some(now)])) {
+            let at = mark.unwrap_or(reached).clamp(reached, now.max(reached));
+            *part = at.duration_since(reached);
+            reached = at;
+        }
+        ColdStart(parts)
+    }
+}
+
+/// The last start that a call has waited for.
+#[derive(Default)]
+pub struct LastStart(Mutex<Option<StartReceipt>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct StartReceipt {
+    /// When the call was forwarded, in milliseconds since 1970.
+    pub at: u64,
+    pub waited: ColdStart,
+}
+
+impl LastStart {
+    /// Of the calls that wait for the same start, the first one has waited longest and counts.
+    pub fn record(&self, receipt: StartReceipt) {
+        let mut last = self.0.lock();
+        let is_same_start = last.is_some_and(|last| receipt.began() < last.at);
+        if !is_same_start || last.is_some_and(|last| receipt.waited.total() > last.waited.total()) {
+            *last = Some(receipt);
+        }
+    }
+
+    pub fn read(&self) -> Option<StartReceipt> {
+        *self.0.lock()
+    }
+}
+
+impl StartReceipt {
+    fn began(&self) -> u64 {
+        self.at.saturating_sub(u64::try_from(self.waited.total().as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+/// What a call waited for, part by part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ColdStart([Duration; PHASES + 1]);
+
+impl ColdStart {
+    /// Until the cluster is asked for replicas, has answered, has scheduled a replica, its process runs, it answers a
+    /// probe, and the call is forwarded to it.
+    pub const PARTS: [&'static str; PHASES + 1] =
+        ["decision", "scale", "scheduled", "started", "listening", "forwarded"];
+
+    pub fn parts(&self) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
+        Self::PARTS.into_iter().zip(self.0)
+    }
+
+    pub fn total(&self) -> Duration {
+        self.0.iter().sum()
+    }
+
+    /// The gateway's own share: everything that waits neither for the cluster nor for the function.
+    pub fn own(&self) -> Duration {
+        self.0[0] + self.0[PHASES]
+    }
+
+    /// As `Server-Timing` has it (W3C Server Timing): milliseconds.
+    pub fn server_timing(&self) -> String {
+        let mut text = String::with_capacity(160);
+        for (name, time) in self.parts().chain([("gateway", self.own())]) {
+            if !text.is_empty() {
+                text.push_str(", ");
+            }
+            text.push_str(name);
+            text.push_str(&format!(";dur={:.3}", time.as_secs_f64() * 1000.0));
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_runtime::clock;
+
+    use super::*;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn every_part_of_a_wait_is_accounted_for() {
+        let began = clock::now();
+        let trace = StartTrace::default();
+        for (phase, at) in [
+            (StartPhase::Requested, 2),
+            (StartPhase::Accepted, 5),
+            (StartPhase::Scheduled, 20),
+            (StartPhase::Started, 500),
+            (StartPhase::Scheduled, 600),
+            (StartPhase::Listening, 530),
+        ] {
+            trace.reach(phase, began + ms(at));
+        }
+        let receipt = trace.receipt(began, began + ms(531));
+        assert_eq!(receipt.0, [ms(2), ms(3), ms(15), ms(480), ms(30), ms(1)]);
+        assert_eq!(receipt.own(), ms(3));
+        assert_eq!(
+            receipt.server_timing(),
+            "decision;dur=2.000, scale;dur=3.000, scheduled;dur=15.000, started;dur=480.000, listening;dur=30.000, \
+             forwarded;dur=1.000, gateway;dur=3.000"
+        );
+        // A call that came when the process had just started.
+        let late = trace.receipt(began + ms(510), began + ms(531));
+        assert_eq!(late.0, [ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]);
+        // A call that needed nothing of this start.
+        assert_eq!(trace.receipt(began + ms(900), began + ms(901)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(1)]);
+    }
+
+    #[test]
+    fn steps_seen_together_have_one_time() {
+        let began = clock::now();
+        let trace = StartTrace::default();
+        trace.reach(StartPhase::Requested, began);
+        trace.reach(StartPhase::Listening, began + ms(7));
+        // The cluster's answer was never seen (another node asked): its time is part of the next step.
+        assert_eq!(trace.receipt(began, began + ms(7)).0, [ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]);
+        trace.clear();
+        assert_eq!(trace.receipt(began, began + ms(9)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]);
+    }
+}

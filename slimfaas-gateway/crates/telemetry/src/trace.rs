@@ -1,0 +1,240 @@
+//! Ids of traces, the header `traceparent` (W3C Trace Context), and which traces are recorded. Pure.
+
+use std::fmt;
+use std::num::{NonZeroU64, NonZeroU128};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use slimfaas_runtime::clock::Tick;
+
+/// New traces that are recorded in any case, per second.
+pub const NEW_PER_SECOND: u32 = 100;
+
+/// Traces that are recorded since something went wrong or slowly, though the sampler had decided otherwise, per second.
+pub const LATE_PER_SECOND: u32 = 50;
+
+/// The share of further new traces.
+const RATIO_BEYOND: f64 = 0.01;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceId(pub NonZeroU128);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpanId(pub NonZeroU64);
+
+impl fmt::Display for TraceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Display for SpanId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// A span as other processes know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceContext {
+    pub trace: TraceId,
+    pub span: SpanId,
+    /// The span is recorded, and what belongs to it should be.
+    pub is_sampled: bool,
+}
+
+/// `00-` and a trace id, a span id and flags in hexadecimal digits.
+const HEADER_BYTES: usize = 55;
+
+impl TraceContext {
+    /// Reads a `traceparent`. Later versions may have more fields.
+    pub fn parse(header: &[u8]) -> Option<Self> {
+        let (known, more) = header.split_at_checked(HEADER_BYTES)?;
+        let version = hexadecimal(&known[..2])?;
+        let is_whole = more.is_empty() || version > 0 && more.starts_with(b"-");
+        if version == 0xff || !is_whole || [known[2], known[35], known[52]] != [b'-'; 3] {
+            return None;
+        }
+        let flags = hexadecimal(&known[53..])?;
+        Some(Self {
+            trace: TraceId(NonZeroU128::new(hexadecimal(&known[3..35])?)?),
+            span: SpanId(NonZeroU64::new(u64::try_from(hexadecimal(&known[36..52])?).ok()?)?),
+            is_sampled: flags & 1 == 1,
+        })
+    }
+
+    pub fn header(&self) -> [u8; HEADER_BYTES] {
+        let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
+        write_hexadecimal(&mut text[3..35], self.trace.0.get());
+        write_hexadecimal(&mut text[36..52], self.span.0.get().into());
+        text[54] += u8::from(self.is_sampled);
+        text
+    }
+}
+
+/// Lower-case digits only, as the standard demands.
+fn hexadecimal(digits: &[u8]) -> Option<u128> {
+    digits.iter().try_fold(0, |number, digit| {
+        let digit = match digit {
+            b'0'..=b'9' => digit - b'0',
+            b'a'..=b'f' => digit - b'a' + 10,
+            _ => return None,
+        };
+        Some(number << 4 | u128::from(digit))
+    })
+}
+
+fn write_hexadecimal(text: &mut [u8], mut number: u128) {
+    for digit in text.iter_mut().rev() {
+        *digit = b"0123456789abcdef"[(number & 15) as usize];
+        number >>= 4;
+    }
+}
+
+/// Allows so many events per second. Shared by threads.
+#[derive(Debug, Default)]
+pub struct PerSecond {
+    /// The second, and in the lower half the events in it.
+    state: AtomicU64,
+}
+
+impl PerSecond {
+    pub fn take(&self, now: Tick, limit: u32) -> bool {
+        let second = now.0 / 1000;
+        let next = |state: u64| {
+            let count = if state >> 32 == second { state & u64::from(u32::MAX) } else { 0 };
+            (count < u64::from(limit)).then_some(second << 32 | (count + 1))
+        };
+        // A thread whose clock reading is older than another's starts its second anew, which allows a few more.
+        self.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    }
+}
+
+/// Decides which traces are recorded from their beginning.
+#[derive(Debug)]
+pub struct Sampler {
+    /// Of trace ids without a decision of the caller; beyond the rate, if there is one.
+    threshold: u64,
+    follows_caller: bool,
+    /// `None`: no rate in addition.
+    new: Option<PerSecond>,
+}
+
+impl Sampler {
+    /// Follows callers, and records new traces up to a rate.
+    pub fn limited() -> Self {
+        Self { threshold: threshold(RATIO_BEYOND), follows_caller: true, new: Some(PerSecond::default()) }
+    }
+
+    /// Records this share of all traces, or only of those that the caller has not decided on.
+    pub fn ratio(ratio: f64, follows_caller: bool) -> Self {
+        Self { threshold: threshold(ratio), follows_caller, new: None }
+    }
+
+    /// `caller`: its decision, and whether it comes from inside. Anyone outside could demand that all is recorded.
+    pub fn decide(&self, trace: TraceId, caller: Option<(bool, bool)>, now: Tick) -> bool {
+        match caller {
+            Some((false, _)) if self.follows_caller => false,
+            Some((true, is_inside)) if self.follows_caller && (is_inside || self.new.is_none()) => true,
+            _ => self.new.as_ref().is_some_and(|new| new.take(now, NEW_PER_SECOND)) || self.is_in_ratio(trace),
+        }
+    }
+
+    /// The rule of OpenTelemetry's SDKs, so that all processes choose the same traces.
+    fn is_in_ratio(&self, trace: TraceId) -> bool {
+        #[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
+        let low = trace.0.get() as u64;
+        low >> 1 < self.threshold
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 2^63")]
+fn threshold(ratio: f64) -> u64 {
+    (ratio.clamp(0.0, 1.0) * (1_u64 << 63) as f64) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+    fn id(number: u128) -> TraceId {
+        TraceId(NonZeroU128::new(number).expect("not zero"))
+    }
+
+    #[test]
+    fn reads_and_writes_headers() {
+        let context = TraceContext::parse(HEADER.as_bytes()).expect("valid");
+        assert_eq!(context.trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
+        assert_eq!(context.span.to_string(), "00f067aa0ba902b7");
+        assert!(context.is_sampled);
+        assert_eq!(context.header(), *HEADER.as_bytes());
+        let unsampled = TraceContext { is_sampled: false, ..context };
+        assert_eq!(TraceContext::parse(&unsampled.header()), Some(unsampled));
+    }
+
+    #[test]
+    fn accepts_later_versions_and_no_invalid_headers() {
+        let with = |at: usize, text: &str| {
+            let mut header = HEADER.to_owned();
+            header.replace_range(at..at + text.len(), text);
+            header
+        };
+        let zeros = "0".repeat(32);
+        for (header, expected) in [
+            (with(0, "cc"), true),
+            (with(0, "cc") + "-more", true),
+            (with(53, "ff"), true),
+            (HEADER.to_owned() + "-more", false),
+            (with(0, "cc") + "more", false),
+            (with(0, "ff"), false),
+            (with(3, &zeros), false),
+            (with(36, &zeros[..16]), false),
+            (with(3, "A"), false),
+            (with(2, "_"), false),
+            (with(53, "g"), false),
+            (HEADER[..54].to_owned(), false),
+            (String::new(), false),
+        ] {
+            assert_eq!(TraceContext::parse(header.as_bytes()).is_some(), expected, "{header}");
+        }
+    }
+
+    #[test]
+    fn limits_events_per_second() {
+        let limit = PerSecond::default();
+        let allowed = |ms: u64| (0..10).filter(|_| limit.take(Tick(ms), 3)).count();
+        assert_eq!([1000, 1999, 2000, 9000].map(allowed), [3, 0, 3, 3]);
+    }
+
+    #[test]
+    fn follows_callers_and_limits_those_from_outside() {
+        let (sampler, now) = (Sampler::limited(), Tick(5000));
+        // Not among the recorded share.
+        let trace = id(u128::MAX);
+        assert!(!sampler.decide(trace, Some((false, true)), now));
+        let outside = (0..150).filter(|_| sampler.decide(trace, Some((true, false)), now)).count();
+        assert_eq!(outside, 100);
+        assert!(!sampler.decide(trace, None, now));
+        assert!(sampler.decide(trace, Some((true, true)), now));
+        assert!(sampler.decide(id(1), None, now));
+        assert!(sampler.decide(trace, None, Tick(6000)));
+    }
+
+    #[test]
+    fn ratios_choose_the_same_traces_as_the_sdks() {
+        for (ratio, follows, low, caller, expected) in [
+            (0.5, false, 0x7fff_ffff_ffff_ffff, None, true),
+            (0.5, false, 0x8000_0000_0000_0000, None, false),
+            (1.0, false, u64::MAX, None, true),
+            (0.0, false, 1, None, false),
+            (1.0, false, 1, Some(false), true),
+            (1.0, true, 1, Some(false), false),
+            (0.0, true, 1, Some(true), true),
+        ] {
+            let decided =
+                Sampler::ratio(ratio, follows).decide(id(low.into()), caller.map(|flag| (flag, false)), Tick(1));
+            assert_eq!(decided, expected, "{ratio} {follows} {low:x} {caller:?}");
+        }
+    }
+}

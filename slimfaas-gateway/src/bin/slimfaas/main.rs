@@ -1,0 +1,313 @@
+//! The gateway's command line: arguments, runtimes, exit codes.
+
+mod publish;
+mod why;
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Parser, Subcommand};
+use publish::PublishArguments;
+use slimfaas_cluster::local::child;
+use slimfaas_cluster::local::manifest::{self, Manifest};
+use slimfaas_config::env::{self, Loaded};
+use slimfaas_config::{ClusterSource, Config};
+use slimfaas_gateway::app::{App, source};
+use slimfaas_gateway::example;
+use slimfaas_model::problem::Problem;
+use slimfaas_runtime::signal;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use why::WhyArguments;
+
+const EXIT_FAILURE: u8 = 1;
+/// The manifest of the local mode is invalid (as in the original).
+const EXIT_MANIFEST: u8 = 2;
+/// The environment is invalid: `EX_USAGE` of sysexits.
+const EXIT_CONFIG: u8 = 64;
+/// As in shells, for a program that cannot be started.
+const EXIT_NOT_STARTED: u8 = 127;
+
+/// For unfinished reads of the disk.
+const BLOCKING_END: Duration = Duration::from_secs(1);
+
+/// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that needs them.
+///
+/// Try it: `slimfaas local up` in a directory with a slimfaas.local.yaml, then
+/// `curl localhost:30021/function/NAME/`.
+#[derive(Parser)]
+#[command(name = "slimfaas", version)]
+struct GatewayCli {
+    #[command(subcommand)]
+    command: GatewayCommand,
+}
+
+#[derive(Subcommand)]
+enum GatewayCommand {
+    /// Serve the functions of a cluster; options are environment variables (docs/configuration.md).
+    Gateway,
+    /// Serve functions that run as processes of this machine.
+    #[command(subcommand)]
+    Local(LocalCommand),
+    /// Publish a CloudEvent to a gateway, and show the result of each delivery.
+    ///
+    /// The exit code is 0 if every subscriber got it, else 1. Try it:
+    /// `slimfaas publish com.example.report.due --source /nightly --data '{"day":"monday"}'`
+    Publish(Box<PublishArguments>),
+    /// Say why a function is up, asleep or broken, and what has happened to it.
+    Why(WhyArguments),
+    /// Run the example function.
+    ExampleFunction {
+        /// Where to listen.
+        #[arg(long, env = "PORT", default_value_t = 8080)]
+        port: u16,
+        /// The name in its responses.
+        #[arg(long, env = "FUNCTION_NAME", default_value = "example")]
+        name: String,
+        /// The replica's number, part of the name.
+        #[arg(long, env = "SLIMFAAS_REPLICA_INDEX", default_value_t = 0)]
+        replica: u32,
+        /// Milliseconds until it listens, to simulate a slow start.
+        #[arg(long, env = "START_DELAY_MS", default_value_t = 0)]
+        start_delay_ms: u64,
+    },
+    /// Run the example job, which prints words.
+    ExampleJob {
+        words: Vec<String>,
+        /// Milliseconds after each word.
+        #[arg(long, env = "PAUSE_MS", default_value_t = 0)]
+        pause_ms: u64,
+        /// Its exit code.
+        #[arg(long, env = "EXIT_CODE", default_value_t = 0)]
+        exit_code: u8,
+    },
+    /// Become the process of a replica; `local up` uses it.
+    #[command(name = child::SUBCOMMAND, hide = true)]
+    LocalChild {
+        /// The child ends with the process of this number.
+        parent: u32,
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
+        command: Vec<OsString>,
+    },
+}
+
+#[derive(Subcommand)]
+enum LocalCommand {
+    /// Start the gateway and the functions of the manifest; Ctrl-C stops both.
+    Up {
+        #[command(flatten)]
+        files: ManifestFiles,
+        /// Delete the state of earlier runs.
+        #[arg(long)]
+        clean: bool,
+        /// Where to listen; 0.0.0.0 lets other machines call.
+        #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
+        listen: IpAddr,
+    },
+    /// Check the manifest and report all problems.
+    Validate {
+        #[command(flatten)]
+        files: ManifestFiles,
+    },
+}
+
+#[derive(Args)]
+struct ManifestFiles {
+    /// The manifest; later ones override earlier ones.
+    #[arg(short, long = "file", default_value = manifest::DEFAULT_FILE)]
+    file: Vec<PathBuf>,
+    /// A file of NAME=value lines that the manifest may refer to as ${NAME}.
+    #[arg(long = "env-file")]
+    env_file: Vec<PathBuf>,
+}
+
+/// An error with its exit code.
+struct CliFailure {
+    code: u8,
+    error: anyhow::Error,
+}
+
+impl From<anyhow::Error> for CliFailure {
+    fn from(error: anyhow::Error) -> Self {
+        Self { code: EXIT_FAILURE, error }
+    }
+}
+
+fn main() -> ExitCode {
+    let result = match GatewayCli::parse().command {
+        GatewayCommand::Gateway => gateway(),
+        GatewayCommand::Local(LocalCommand::Up { files, clean, listen }) => local_up(&files, clean, listen),
+        GatewayCommand::Local(LocalCommand::Validate { files }) => local_validate(&files),
+        GatewayCommand::Publish(event) => control_runtime().and_then(|runtime| publish::run(&runtime, *event)),
+        GatewayCommand::Why(arguments) => control_runtime().and_then(|runtime| why::run(&runtime, &arguments)),
+        GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms } => {
+            run_example(port, &format!("{name}-{replica}"), Duration::from_millis(start_delay_ms))
+        }
+        GatewayCommand::ExampleJob { words, pause_ms, exit_code } => {
+            run_example_job(&words, Duration::from_millis(pause_ms), exit_code)
+        }
+        GatewayCommand::LocalChild { parent, command } => {
+            Err(CliFailure { code: EXIT_NOT_STARTED, error: child::become_command(parent, &command).into() })
+        }
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(CliFailure { code, error }) => {
+            writeln!(io::stderr(), "slimfaas: {}", described(&error)).ok();
+            ExitCode::from(code)
+        }
+    }
+}
+
+/// The error with its causes, without those that its text already contains.
+fn described(error: &anyhow::Error) -> String {
+    error
+        .chain()
+        .skip(1)
+        .map(ToString::to_string)
+        .fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+}
+
+fn invalid(invalid: env::Invalid) -> CliFailure {
+    CliFailure { code: EXIT_CONFIG, error: invalid.into() }
+}
+
+fn start_log(config: &Config, warnings: &[Problem]) -> Result<(), CliFailure> {
+    slimfaas_telemetry::log::start(&config.log, config.otlp.logs.is_some()).map_err(anyhow::Error::from)?;
+    warn(warnings);
+    Ok(())
+}
+
+fn warn(problems: &[Problem]) {
+    for problem in problems {
+        tracing::warn!(key = problem.key, "{}", problem.message);
+    }
+}
+
+fn gateway() -> Result<(), CliFailure> {
+    let Loaded { config, warnings } = env::from_process().map_err(invalid)?;
+    start_log(&config, &warnings)?;
+    let runtime = control_runtime()?;
+    let source = match &config.cluster {
+        ClusterSource::Fixed(text) => {
+            let (source, warnings) = source::fixed(text, &config).map_err(|problems| CliFailure {
+                code: EXIT_CONFIG,
+                error: listed("the list of functions is invalid", &problems),
+            })?;
+            warn(&warnings);
+            source
+        }
+        ClusterSource::Local => {
+            return Err(CliFailure { code: EXIT_CONFIG, error: anyhow::anyhow!("start it with `slimfaas local up`") });
+        }
+        ClusterSource::Kubernetes => runtime
+            .block_on(source::kubernetes(&config))
+            .map_err(|error| CliFailure { code: EXIT_CONFIG, error: error.into() })?,
+    };
+    serve(runtime, vec![(config, source)])
+}
+
+fn load_manifest(files: &ManifestFiles) -> Result<(Manifest, Vec<Problem>), CliFailure> {
+    manifest::load(&files.file, &files.env_file, &env::process_variables())
+        .map_err(|problems| CliFailure { code: EXIT_MANIFEST, error: listed("cannot load the manifest", &problems) })
+}
+
+fn listed(what: &str, problems: &[Problem]) -> anyhow::Error {
+    let lines: String = problems.iter().map(|problem| format!("\n  {problem}")).collect();
+    anyhow::anyhow!("{what}{lines}")
+}
+
+fn local_up(files: &ManifestFiles, clean: bool, listen: IpAddr) -> Result<(), CliFailure> {
+    let (manifest, manifest_warnings) = load_manifest(files)?;
+    let Loaded { mut config, warnings } = env::from_process_for_local().map_err(invalid)?;
+    config.listen.address = listen;
+    if let Some(level) = manifest.log_level {
+        config.log.filter = level.to_owned();
+    }
+    start_log(&config, &warnings)?;
+    warn(&manifest_warnings);
+    let nodes = source::local(manifest, clean, &config).map_err(anyhow::Error::from)?;
+    serve(control_runtime()?, nodes)
+}
+
+fn local_validate(files: &ManifestFiles) -> Result<(), CliFailure> {
+    let (manifest, warnings) = load_manifest(files)?;
+    let mut out = io::stdout();
+    for warning in &warnings {
+        writeln!(out, "warning: {warning}").context("cannot write")?;
+    }
+    let (functions, processes) = (manifest.functions.len(), manifest.processes.len());
+    writeln!(out, "{}: ok, {functions} functions, {processes} processes", manifest.name).context("cannot write")?;
+    Ok(())
+}
+
+/// Runs gateways; the local mode may have more than one.
+fn serve(runtime: tokio::runtime::Runtime, nodes: Vec<(Config, source::FunctionSource)>) -> Result<(), CliFailure> {
+    let served = runtime.block_on(async {
+        // The others depend on the first one, so it must end last: each waits for the next one.
+        let mut running = JoinSet::new();
+        let mut follower: Option<oneshot::Receiver<()>> = None;
+        for (config, source) in nodes.into_iter().rev() {
+            tracing::info!(config = %serde_json::to_string(&config).context("failed to serialize the configuration")?, "configured");
+            let mut termination = signal::Termination::listen().context("cannot listen for signals")?;
+            let is_local = config.cluster == ClusterSource::Local;
+            let app = App::build(config, source).await.context("cannot start")?;
+            if let Some(link) = app.dashboard_link().filter(|_| is_local) {
+                writeln!(io::stdout(), "Dashboard: {link}").ok();
+            }
+            let addresses: Vec<String> = app.addresses().iter().map(|address| format!("http://{address}")).collect();
+            tracing::info!(addresses = addresses.join(" "), version = env!("CARGO_PKG_VERSION"), "serving");
+            let (ended, watch) = oneshot::channel();
+            let after = follower.replace(watch);
+            running.spawn(async move {
+                let terminated = async {
+                    let signal = termination.wait().await;
+                    if let Some(after) = after {
+                        let _ended = after.await.is_err();
+                    }
+                    signal
+                };
+                let ran = app.run(terminated).await;
+                drop(ended);
+                ran
+            });
+        }
+        while let Some(node) = running.join_next().await {
+            node.context("the gateway panicked")?.context("the gateway failed")?;
+        }
+        tracing::info!("ended");
+        Ok(())
+    });
+    // Blocking work must not delay the exit.
+    runtime.shutdown_timeout(BLOCKING_END);
+    served
+}
+
+fn control_runtime() -> Result<tokio::runtime::Runtime, CliFailure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    Ok(runtime.context("cannot start a runtime")?)
+}
+
+fn run_example(port: u16, name: &str, start_delay: Duration) -> Result<(), CliFailure> {
+    control_runtime()?.block_on(async {
+        let mut termination = signal::Termination::listen().context("cannot listen for signals")?;
+        let stop = async {
+            termination.wait().await;
+        };
+        Ok(example::run(port, name, start_delay, stop).await.context("the example function failed")?)
+    })
+}
+
+fn run_example_job(words: &[String], pause: Duration, exit_code: u8) -> Result<(), CliFailure> {
+    let done = control_runtime()?.block_on(example::work(words, pause, io::stdout()));
+    done.context("the example job cannot write")?;
+    match exit_code {
+        0 => Ok(()),
+        code => Err(CliFailure { code, error: anyhow::anyhow!("the example job failed as requested") }),
+    }
+}

@@ -1,14 +1,14 @@
 //! The gateway's own routes.
 
 mod documents;
-pub mod health;
+pub(crate) mod health;
 mod history;
 mod jobs;
 mod logs;
 mod page;
-pub mod queue;
-pub mod status;
-pub mod stream;
+pub(crate) mod queue;
+pub(crate) mod status;
+pub(crate) mod stream;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use crate::history::History;
 use crate::jobs::handle::Jobs;
 use crate::openapi::ApiDocuments;
 
-pub struct Api {
+pub(crate) struct Api {
     pub table: Arc<Table>,
     pub history: Arc<History>,
     pub cluster: Arc<dyn Cluster>,
@@ -67,14 +67,14 @@ pub struct Api {
 
 /// Runs expensive reads on separate threads, a limited number at once, so that they do not delay traffic.
 #[derive(Clone)]
-pub struct BlockingWork {
+pub(crate) struct BlockingWork {
     runtime: Handle,
     turns: Arc<Semaphore>,
 }
 
 impl BlockingWork {
     /// Uses at most `threads` blocking threads of `runtime`.
-    pub fn new(runtime: Handle, threads: usize) -> Self {
+    pub(crate) fn new(runtime: Handle, threads: usize) -> Self {
         Self { runtime, turns: Arc::new(Semaphore::new(threads)) }
     }
 

@@ -6,7 +6,7 @@
 mod file;
 mod follow;
 mod record;
-pub mod shown;
+pub(crate) mod shown;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use slimfaas_table::start::{StartPhase, StartReceipt};
 use slimfaas_table::view::Function;
 
 use crate::history::record::{FunctionRecord, HistoryTime};
-pub use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
+pub(crate) use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
 
 /// Of all entries and steps; the oldest go first.
 const BYTES_MAX: usize = 8 << 20;
@@ -33,7 +33,7 @@ const BYTES_MAX: usize = 8 << 20;
 const KEPT_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Shared by everything that records or shows what happened to functions.
-pub struct History {
+pub(crate) struct History {
     table: Arc<Table>,
     records: Mutex<Records>,
 }
@@ -49,12 +49,12 @@ struct Records {
 }
 
 impl History {
-    pub fn new(table: &Arc<Table>) -> Arc<Self> {
+    pub(crate) fn new(table: &Arc<Table>) -> Arc<Self> {
         Arc::new(Self { table: Arc::clone(table), records: Mutex::default() })
     }
 
     /// The state of a function, and why it has it.
-    pub fn verdict(&self, function: &Function) -> Verdict {
+    pub(crate) fn verdict(&self, function: &Function) -> Verdict {
         let now = clock::now();
         let live = &function.live;
         let last_call = live.last_call();
@@ -89,35 +89,35 @@ impl History {
     }
 
     /// What the demand rule said last, if the function scales by demand.
-    pub fn demand(&self, id: &FunctionId) -> Option<DemandSummary> {
+    pub(crate) fn demand(&self, id: &FunctionId) -> Option<DemandSummary> {
         self.records.lock().functions.get(id)?.seen()?.decision.demand.map(|(_, because)| because)
     }
 
     /// Changes of a function's replicas, the oldest first.
-    pub fn steps(&self, id: &FunctionId) -> Vec<ReplicaStep> {
+    pub(crate) fn steps(&self, id: &FunctionId) -> Vec<ReplicaStep> {
         self.records.lock().functions.get(id).map(FunctionRecord::steps).unwrap_or_default()
     }
 
     /// What has happened to a function, the latest first.
-    pub fn entries(&self, id: &FunctionId) -> Vec<HistoryEntry> {
+    pub(crate) fn entries(&self, id: &FunctionId) -> Vec<HistoryEntry> {
         self.refresh(id);
         self.records.lock().functions.get(id).map(FunctionRecord::entries).unwrap_or_default()
     }
 
     /// The last start that a request on this gateway has waited for.
-    pub fn cold_start(&self, id: &FunctionId) -> Option<StartReceipt> {
+    pub(crate) fn cold_start(&self, id: &FunctionId) -> Option<StartReceipt> {
         self.refresh(id);
         self.records.lock().functions.get(id)?.cold_start()
     }
 
     /// Adds an entry that no change of the table shows.
-    pub fn note(&self, id: &FunctionId, kind: HistoryKind, text: String, details: Option<String>) {
+    pub(crate) fn note(&self, id: &FunctionId, kind: HistoryKind, text: String, details: Option<String>) {
         let at = clock::unix_millis();
         self.records.lock().change(id, |record| record.add(at, kind, text, details, 1));
     }
 
     /// Follows the scaler's decisions, and what the table shows of the same functions.
-    pub fn decided(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
+    pub(crate) fn decided(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
         let now = HistoryTime { at: clock::now(), millis: clock::unix_millis() };
         let mut records = self.records.lock();
         records.leads = leads;
@@ -127,7 +127,7 @@ impl History {
     }
 
     /// The cluster has refused to scale a function.
-    pub fn refused(&self, id: &FunctionId, error: &ScaleError) {
+    pub(crate) fn refused(&self, id: &FunctionId, error: &ScaleError) {
         let mut records = self.records.lock();
         match error {
             ScaleError::Unsupported => records.is_fixed = true,
@@ -136,7 +136,7 @@ impl History {
     }
 
     /// Bytes of all entries and steps.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.records.lock().bytes
     }
 

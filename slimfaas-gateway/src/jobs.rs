@@ -4,12 +4,12 @@
 //! leads the store compares the log's state with the cluster (`actions`, pure) and executes what follows (`worker`,
 //! `executor`).
 
-pub mod actions;
+pub(crate) mod actions;
 pub mod definitions;
 mod executor;
 pub mod handle;
 mod quantity;
-pub mod resolve;
+pub(crate) mod resolve;
 mod trace;
 pub mod worker;
 

@@ -1,10 +1,11 @@
 //! SlimFaas: a sidecar-free Kubernetes gateway for functions.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
-pub mod api;
+mod api;
 pub mod app;
 pub mod concurrency_limit;
 pub mod example;
-pub mod history;
+mod history;
 pub mod jobs;
-pub mod openapi;
+mod openapi;
 pub mod queue;

@@ -39,7 +39,7 @@ const CACHED: usize = 16;
 /// Memory of merged documents, those that clients still read included.
 const MERGED_KIB: usize = 64 << 10;
 
-pub struct ApiDocuments {
+pub(crate) struct ApiDocuments {
     table: Arc<Table>,
     store: Store,
     /// Requests so far, and how many of them `collect` has handled.
@@ -55,14 +55,14 @@ pub struct ApiDocuments {
 
 /// A document as it is sent.
 #[derive(Clone)]
-pub struct MergedDocument {
+pub(crate) struct MergedDocument {
     pub text: Bytes,
     /// With its quotes.
     pub etag: String,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum DocumentsError {
+pub(crate) enum DocumentsError {
     /// Also if the caller may not know the function.
     #[error("there is no such function")]
     NoFunction,
@@ -103,7 +103,7 @@ impl PartialEq for Selected {
 }
 
 impl ApiDocuments {
-    pub fn new(table: Arc<Table>, store: Store) -> Arc<Self> {
+    pub(crate) fn new(table: Arc<Table>, store: Store) -> Arc<Self> {
         Arc::new(Self {
             table,
             store,
@@ -117,7 +117,7 @@ impl ApiDocuments {
 
     /// The operations of all functions, or of those with these names, that a caller may use. `is_internal`: whether it may
     /// call a function's private paths. Blocks.
-    pub fn merged(
+    pub(crate) fn merged(
         &self,
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,

@@ -29,7 +29,7 @@ use slimfaas_runtime::workers::unless_panicked;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-pub use self::collect::StatusSources;
+pub(crate) use self::collect::StatusSources;
 use self::collect::{StatusCollector, StatusReading};
 use self::diff::{Diff, Entry};
 use self::object::{ChangesObject, FunctionObject, FunctionRow, NodeObject, QueueLength, RemovedObject, StateObject};
@@ -57,7 +57,7 @@ type ViewerGrant = Grant<(), Revocation>;
 
 /// Opens streams. Cheap to clone.
 #[derive(Clone)]
-pub struct StatusStream {
+pub(crate) struct StatusStream {
     joining: mpsc::UnboundedSender<Viewer>,
     /// Viewers without a token cannot displace those with one.
     anonymous: Arc<Budget<(), Revocation>>,
@@ -65,7 +65,7 @@ pub struct StatusStream {
 }
 
 /// Reads the status and sends it.
-pub struct StatusWorker {
+pub(crate) struct StatusWorker {
     joining: mpsc::UnboundedReceiver<Viewer>,
     interval: Duration,
     broadcast: Box<Broadcast>,
@@ -82,7 +82,7 @@ struct Viewer {
     grant: ViewerGrant,
 }
 
-pub fn channel(sources: StatusSources, options: &DashboardOptions) -> (StatusStream, StatusWorker) {
+pub(crate) fn channel(sources: StatusSources, options: &DashboardOptions) -> (StatusStream, StatusWorker) {
     let (sender, joining) = mpsc::unbounded_channel();
     let viewers = || Budget::new(options.viewers as u64);
     let broadcast = Box::new(Broadcast { collector: StatusCollector::new(sources), viewers: Vec::new(), last: None });
@@ -92,7 +92,7 @@ pub fn channel(sources: StatusSources, options: &DashboardOptions) -> (StatusStr
 
 impl StatusStream {
     /// Viewers without a token, and those with one.
-    pub fn viewers(&self) -> [BudgetState; 2] {
+    pub(crate) fn viewers(&self) -> [BudgetState; 2] {
         [self.anonymous.state(), self.known.state()]
     }
 
@@ -118,7 +118,7 @@ impl StatusStream {
 
 impl StatusWorker {
     /// Sends until the drain starts, which ends all streams.
-    pub async fn run(self, mut end: drain::Watch) {
+    pub(crate) async fn run(self, mut end: drain::Watch) {
         let Self { mut joining, interval, mut broadcast } = self;
         let mut next = clock::now();
         loop {

@@ -32,7 +32,7 @@ const FIVE_MINUTES: u32 = 30;
 
 impl History {
     /// Follows until `end`, and then writes the file. `dir`: `None` keeps nothing over a restart.
-    pub async fn run(
+    pub(crate) async fn run(
         self: Arc<Self>,
         cluster: Arc<dyn Cluster>,
         store: Option<Store>,

@@ -27,7 +27,7 @@ const TEXT_MAX: usize = 300;
 const TIMERS_DIFFER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HistoryKind {
+pub(crate) enum HistoryKind {
     Scaled,
     Replica,
     Template,
@@ -41,7 +41,7 @@ pub enum HistoryKind {
 /// Something that happened, once or several times in a row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct HistoryEntry {
+pub(crate) struct HistoryEntry {
     /// The last time, in milliseconds since 1970.
     pub at: u64,
     /// The first time.

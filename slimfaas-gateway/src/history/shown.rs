@@ -11,10 +11,10 @@ use super::record::ReplicaStep;
 const SHOWN: u64 = 60 * 60;
 
 /// Seconds ago, requested, ready, and 1 if a replica cannot start.
-pub type StepRow = (u64, u16, u16, u8);
+pub(crate) type StepRow = (u64, u16, u16, u8);
 
 /// The steps of the last hour, the oldest first. The first row is the step that held when the hour began.
-pub fn last_hour(steps: &[ReplicaStep], now_ms: u64) -> Vec<StepRow> {
+pub(crate) fn last_hour(steps: &[ReplicaStep], now_ms: u64) -> Vec<StepRow> {
     let ago = |step: &ReplicaStep| (now_ms / 1000).saturating_sub(step.at.into());
     let first = steps.iter().rposition(|step| ago(step) >= SHOWN).unwrap_or(0);
     let row = |step: &ReplicaStep| (ago(step).min(SHOWN), step.requested, step.ready, u8::from(step.failing));
@@ -24,7 +24,7 @@ pub fn last_hour(steps: &[ReplicaStep], now_ms: u64) -> Vec<StepRow> {
 /// What a request waited for, part by part.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct ColdStartView {
+pub(crate) struct ColdStartView {
     at: u64,
     milliseconds: f64,
     /// The gateway's own share.

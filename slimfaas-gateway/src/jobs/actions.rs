@@ -16,7 +16,7 @@ use slimfaas_table::cluster::seen_runs::SeenRuns;
 
 /// A request to the cluster about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterAction {
+pub(crate) enum ClusterAction {
     Create,
     /// Start a run that was created suspended.
     Unsuspend,
@@ -26,7 +26,7 @@ pub enum ClusterAction {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct RunActions {
+pub(crate) struct RunActions {
     /// To be proposed to the log.
     pub commands: Vec<JobCommand>,
     pub requests: Vec<(RequestId, ClusterAction)>,
@@ -35,7 +35,7 @@ pub struct RunActions {
 }
 
 /// The input of [`for_runs`].
-pub struct RunsInput<'a> {
+pub(crate) struct RunsInput<'a> {
     pub view: &'a JobsView,
     pub seen: &'a SeenRuns,
     pub now_ms: u64,
@@ -52,7 +52,7 @@ pub struct RunsInput<'a> {
 }
 
 /// Those of `runs` that were passed in every call for at least the duration.
-pub fn lasting(
+pub(crate) fn lasting(
     since: &mut BTreeMap<RequestId, Instant>,
     runs: &BTreeSet<RequestId>,
     now: Instant,
@@ -63,7 +63,7 @@ pub fn lasting(
     runs.iter().filter(is_lasting).copied().collect()
 }
 
-pub fn for_runs(input: &RunsInput<'_>) -> RunActions {
+pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
     let RunsInput { view, seen, now_ms, busy, .. } = input;
     let mut actions = RunActions { commands: starts(input), ..RunActions::default() };
     for (id, run) in view.runs.iter().filter(|(id, _)| !busy.contains(id)) {
@@ -140,14 +140,14 @@ fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
 }
 
 /// All runs in the order in which they were queued.
-pub fn in_order(view: &JobsView) -> Vec<(RequestId, &JobRun)> {
+pub(crate) fn in_order(view: &JobsView) -> Vec<(RequestId, &JobRun)> {
     let mut runs: Vec<(RequestId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
     runs.sort_by_key(|(_, run)| run.order);
     runs
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub struct ScheduleActions {
+pub(crate) struct ScheduleActions {
     /// To be proposed to the log.
     pub commands: Vec<JobCommand>,
     pub due: Vec<DueSchedule>,
@@ -155,7 +155,7 @@ pub struct ScheduleActions {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct DueSchedule {
+pub(crate) struct DueSchedule {
     pub schedule: RequestId,
     pub job: FunctionId,
     pub planned_ms: u64,
@@ -165,7 +165,7 @@ pub struct DueSchedule {
 }
 
 /// Of several missed instants of a schedule, only the last fires. `is_complete`: no definition is missing in `jobs`.
-pub fn for_schedules(
+pub(crate) fn for_schedules(
     view: &JobsView,
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
     is_complete: bool,
@@ -199,7 +199,9 @@ pub fn for_schedules(
 }
 
 /// The schedules of definitions.
-pub fn configured(jobs: &BTreeMap<FunctionId, Arc<JobSpec>>) -> BTreeMap<RequestId, (&FunctionId, &ScheduleRequest)> {
+pub(crate) fn configured(
+    jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
+) -> BTreeMap<RequestId, (&FunctionId, &ScheduleRequest)> {
     jobs.iter()
         .flat_map(|(job, spec)| {
             spec.schedules.iter().map(move |schedule| (RequestId(schedule.id), (job, &schedule.request)))

@@ -59,7 +59,7 @@ impl Definitions {
     }
 
     /// Whether the jobs of the cluster are known.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.cluster.borrow().listed
     }
 

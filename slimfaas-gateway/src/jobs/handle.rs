@@ -103,7 +103,7 @@ impl Jobs {
     }
 
     /// Returns whether the schedule existed.
-    pub async fn unschedule(&self, id: RequestId) -> Result<bool, JobsError> {
+    pub(crate) async fn unschedule(&self, id: RequestId) -> Result<bool, JobsError> {
         Ok(self.propose(JobCommand::Unschedule { id }).await? == Reply::Done)
     }
 

@@ -11,7 +11,7 @@ use slimfaas_model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, Ru
 use super::quantity;
 
 /// Arguments, variables or dependencies of one run; their total size has a limit of its own.
-pub const ENTRIES_MAX: usize = 1000;
+pub(crate) const ENTRIES_MAX: usize = 1000;
 
 /// Where a request for a run comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Requester {
 
 /// Why a request is rejected; the text is sent to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RunRefusal {
+pub(crate) enum RunRefusal {
     #[error("Image: {0:?} is neither this job's image nor matched by its ImagesWhitelist")]
     Image(String),
     #[error("Resources: {name}: {quantity:?} is not a quantity such as 500m or 128Mi")]
@@ -50,7 +50,7 @@ pub enum RunRefusal {
     TooMany,
 }
 
-pub fn resolve(job: &JobSpec, request: &RunRequest, requester: Requester) -> Result<RunSpec, RunRefusal> {
+pub(crate) fn resolve(job: &JobSpec, request: &RunRequest, requester: Requester) -> Result<RunSpec, RunRefusal> {
     let image = request.image.as_deref().map_or("", str::trim);
     let image = match image {
         "" => job.image.clone(),
@@ -103,7 +103,7 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
 }
 
 /// The same for a schedule in the job's definition, which may also set backoff limit, time to live and restart policy.
-pub fn resolve_configured(job: &JobSpec, request: &RunRequest) -> Result<RunSpec, RunRefusal> {
+pub(crate) fn resolve_configured(job: &JobSpec, request: &RunRequest) -> Result<RunSpec, RunRefusal> {
     let run = resolve(job, request, Requester::Inside)?;
     Ok(RunSpec {
         backoff_limit: request.backoff_limit.unwrap_or(run.backoff_limit),

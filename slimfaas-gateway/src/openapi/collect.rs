@@ -60,7 +60,7 @@ enum CollectError {
 
 impl ApiDocuments {
     /// Has running functions asked that were not, and waits for a moment until they have answered.
-    pub async fn refresh(&self) {
+    pub(crate) async fn refresh(&self) {
         let mut request = 0;
         self.wanted.send_modify(|count| {
             *count += 1;
@@ -72,13 +72,13 @@ impl ApiDocuments {
     }
 
     /// Bytes of the stored documents, for metrics.
-    pub fn budget(&self) -> BudgetState {
+    pub(crate) fn budget(&self) -> BudgetState {
         let used = self.store.document_totals().map_or(0, |totals| totals.bytes);
         BudgetState { used, limit: TOTAL_BYTES_MAX, ..BudgetState::default() }
     }
 
     /// Collects documents for as long as it is polled.
-    pub async fn collect(self: Arc<Self>) {
+    pub(crate) async fn collect(self: Arc<Self>) {
         let (mut wanted, mut changes) = (self.wanted.subscribe(), self.table.changes());
         let (mut asked, mut due) = (BTreeMap::<FunctionId, Asked>::new(), BTreeSet::new());
         let mut running = JoinSet::new();

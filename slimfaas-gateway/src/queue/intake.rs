@@ -37,7 +37,7 @@ const UPLOADS_IN_MEMORY: u64 = 48;
 const UPLOAD_STEP_BYTES: u64 = 256 << 10;
 
 #[derive(Clone)]
-pub struct QueueIntake(Arc<IntakeShared>);
+pub(crate) struct QueueIntake(Arc<IntakeShared>);
 
 struct IntakeShared {
     store: Store,
@@ -57,7 +57,7 @@ struct IntakeShared {
 
 impl QueueIntake {
     /// `body_bytes`: the limit of one body. `memory_bytes`: the limit of all buffers of uploads.
-    pub fn new(
+    pub(crate) fn new(
         store: Store,
         bodies: Bodies,
         limits: QueueQuota,
@@ -82,7 +82,7 @@ impl QueueIntake {
     }
 
     /// The budget of bodies that are being uploaded.
-    pub fn uploading(&self) -> BudgetState {
+    pub(crate) fn uploading(&self) -> BudgetState {
         self.0.uploading.state()
     }
 }

@@ -22,7 +22,7 @@ const BATCH: u32 = 1000;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted. A restart of the process counts the time anew.
-pub async fn run(store: Store, table: Arc<Table>) {
+pub(crate) async fn run(store: Store, table: Arc<Table>) {
     let mut since = BTreeMap::new();
     loop {
         let role = store.role().borrow().clone();

@@ -6,7 +6,7 @@
 
 pub mod facts;
 pub mod kernel;
-pub mod mountinfo;
+pub(crate) mod mountinfo;
 
 use std::fmt;
 use std::path::Path;

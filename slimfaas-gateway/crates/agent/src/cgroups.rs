@@ -17,7 +17,7 @@ const POD_LEVELS: u32 = 3;
 const UID_LEN: usize = 36;
 
 /// Scans the hierarchy below `root`. Cgroups that disappear meanwhile are skipped.
-pub fn find(root: &Path) -> io::Result<FoundCgroups> {
+pub(crate) fn find(root: &Path) -> io::Result<FoundCgroups> {
     let mut found = FoundCgroups { root: fs::metadata(root)?.ino(), ..FoundCgroups::default() };
     find_parents(root, PARENT_LEVELS, &mut found);
     Ok(found)

@@ -8,7 +8,7 @@
 
 mod clients;
 pub mod containers;
-pub mod plan;
+pub(crate) mod plan;
 mod report;
 mod watchdog;
 

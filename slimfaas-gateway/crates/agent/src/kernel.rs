@@ -151,7 +151,7 @@ impl Kernel {
     }
 
     /// For pods that may be frozen; only once.
-    pub fn take_arrivals(&mut self) -> Result<(ArrivalCounters, ThawReports), KernelError> {
+    pub(crate) fn take_arrivals(&mut self) -> Result<(ArrivalCounters, ThawReports), KernelError> {
         ArrivalCounters::take(&mut self.ebpf)
     }
 
@@ -164,7 +164,7 @@ impl Kernel {
         changes.iter().try_for_each(|change| self.maps.apply(*change))
     }
 
-    pub fn print_log(&mut self) {
+    pub(crate) fn print_log(&mut self) {
         self.log.iter_mut().for_each(EbpfLogger::flush);
     }
 

@@ -4,14 +4,15 @@
 //! `run` watches the API server, the gateways and the node. `observed` derives from that what the maps should contain
 //! (`desired`), `kernel` writes it, and `pins` lets it outlive the agent's process. `capabilities` reports what a node
 //! lacks, and `paths` finds where the agent works. `freezer` freezes pods that are not in use.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod capabilities;
-pub mod cgroups;
+mod cgroups;
 pub mod desired;
 pub mod freezer;
 mod gateways;
 pub mod kernel;
-pub mod observed;
+mod observed;
 mod paths;
 pub mod pins;
 mod run;

@@ -11,10 +11,10 @@ use slimfaas_model::identity::table::IdentityPolicy;
 use super::desired::MapContents;
 
 /// The inode number of a cgroup directory; never reused.
-pub type CgroupId = u64;
+pub(crate) type CgroupId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct FoundCgroups {
+pub(crate) struct FoundCgroups {
     pub root: CgroupId,
     /// The parents of all pods of a kubelet.
     pub parents: BTreeSet<CgroupId>,
@@ -22,13 +22,13 @@ pub struct FoundCgroups {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodCgroup {
+pub(crate) struct PodCgroup {
     pub id: CgroupId,
     pub path: PathBuf,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct ObservedState {
+pub(crate) struct ObservedState {
     pods: BTreeMap<Arc<str>, Identity>,
     /// The API server has listed all pods of the node.
     listed: bool,
@@ -38,36 +38,36 @@ pub struct ObservedState {
 }
 
 impl ObservedState {
-    pub fn put_pod(&mut self, uid: Arc<str>, identity: Identity) {
+    pub(crate) fn put_pod(&mut self, uid: Arc<str>, identity: Identity) {
         self.pods.insert(uid, identity);
     }
 
-    pub fn remove_pod(&mut self, uid: &str) {
+    pub(crate) fn remove_pod(&mut self, uid: &str) {
         self.pods.remove(uid);
     }
 
     /// Where the processes of a pod are.
-    pub fn cgroup(&self, uid: &str) -> Option<&PodCgroup> {
+    pub(crate) fn cgroup(&self, uid: &str) -> Option<&PodCgroup> {
         self.found.pods.get(uid)
     }
 
-    pub fn set_listed(&mut self) {
+    pub(crate) fn set_listed(&mut self) {
         self.listed = true;
     }
 
     /// Returns whether something changed.
-    pub fn set_found(&mut self, found: FoundCgroups) -> bool {
+    pub(crate) fn set_found(&mut self, found: FoundCgroups) -> bool {
         let changed = self.found != found;
         self.found = found;
         changed
     }
 
-    pub fn set_policy(&mut self, policy: IdentityPolicy) {
+    pub(crate) fn set_policy(&mut self, policy: IdentityPolicy) {
         self.policy = Some(policy);
     }
 
     /// Returns whether the keys changed.
-    pub fn set_keys(&mut self, keys: TagKeys) -> bool {
+    pub(crate) fn set_keys(&mut self, keys: TagKeys) -> bool {
         let generation = self.keys.generation;
         let changed = keys != TagKeys { generation: keys.generation, ..self.keys };
         if changed {
@@ -77,12 +77,12 @@ impl ObservedState {
     }
 
     /// Pods whose cgroup was not found: it is about to be created, or the pod runs under another kernel.
-    pub fn awaited(&self) -> usize {
+    pub(crate) fn awaited(&self) -> usize {
         self.pods.keys().filter(|uid| !self.found.pods.contains_key(*uid)).count()
     }
 
     /// What the agent still waits for; for people.
-    pub fn pending(&self) -> Vec<&'static str> {
+    pub(crate) fn pending(&self) -> Vec<&'static str> {
         let missing = [
             (!self.listed, "the node's pods from the API server"),
             (self.found.parents.is_empty(), "the cgroup of the kubelet's pods"),
@@ -93,7 +93,7 @@ impl ObservedState {
     }
 
     /// The map contents to aim for. Where nothing is known yet, the contents that an earlier agent left are kept.
-    pub fn desired(&self, held: &MapContents) -> MapContents {
+    pub(crate) fn desired(&self, held: &MapContents) -> MapContents {
         let cgroups = self.cgroups(held);
         let mut desired = MapContents { cgroups, ..held.clone() };
         if self.keys.present != 0 {
@@ -110,7 +110,7 @@ impl ObservedState {
         desired
     }
 
-    pub fn guarded(&self, held: &MapContents) -> BTreeMap<CgroupId, PathBuf> {
+    pub(crate) fn guarded(&self, held: &MapContents) -> BTreeMap<CgroupId, PathBuf> {
         let guarded: BTreeSet<CgroupId> = held.guards.keys().map(|key| key.cgroup).collect();
         let pods = self.found.pods.values().filter(|pod| guarded.contains(&pod.id));
         pods.map(|pod| (pod.id, pod.path.clone())).collect()

@@ -12,7 +12,7 @@ use crate::suggest;
 use crate::url_template::{UrlError, UrlTarget, UrlTemplate, UrlValues};
 
 /// The name of the variable.
-pub const KEY: &str = "MOCK_KUBERNETES_FUNCTIONS";
+pub(crate) const KEY: &str = "MOCK_KUBERNETES_FUNCTIONS";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedFunctions {

@@ -17,7 +17,7 @@ use crate::annotations::{quoted, unusable};
 use crate::suggest;
 
 /// The name of the variable.
-pub const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
+pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
 
 /// Marks a suspended CronJob, or a job of a local manifest.
 pub const JOB: &str = "SlimFaas/Job";

@@ -1,8 +1,9 @@
 //! The operator's configuration as plain values. `config::env` reads it.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod annotations;
 pub mod env;
-pub mod event_targets;
+mod event_targets;
 pub mod fixed_functions;
 pub mod jobs;
 pub mod otlp;

@@ -4,7 +4,7 @@
 const WORD_MAX: usize = 100;
 
 /// The most similar of the `known` names, if any is similar enough. Not case sensitive.
-pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if word.len() > WORD_MAX {
         return None;
     }

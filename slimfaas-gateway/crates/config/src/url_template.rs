@@ -93,7 +93,7 @@ impl UrlTemplate {
     }
 
     /// Whether each pod has its own address; otherwise all pods share one.
-    pub fn is_per_pod(&self) -> bool {
+    pub(crate) fn is_per_pod(&self) -> bool {
         [&self.host, &self.path].into_iter().chain(&self.port).any(|part| part.contains("{pod_"))
     }
 

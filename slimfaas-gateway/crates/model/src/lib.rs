@@ -1,4 +1,5 @@
 //! Value types shared by every other module. No I/O, no clock, no lock.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod address;
 pub mod autoscaler;

@@ -117,7 +117,7 @@ pub struct CallPolicy {
 }
 
 impl CallPolicy {
-    pub fn sync_default() -> Self {
+    pub(crate) fn sync_default() -> Self {
         Self { http_timeout: Duration::from_secs(120), retry_delays: Vec::new(), retry_statuses: Vec::new() }
     }
 

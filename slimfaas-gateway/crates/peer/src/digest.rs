@@ -26,10 +26,10 @@ const VERSION: u8 = 2;
 const VERSION_WITHOUT_WORK: u8 = 1;
 
 /// More functions are split into several digests, each well below the size limit of a call.
-pub const FUNCTIONS_MAX: usize = 1500;
+pub(crate) const FUNCTIONS_MAX: usize = 1500;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Digest {
+pub(crate) struct Digest {
     /// Identifies the process: it changes with each restart.
     pub run: u64,
     pub sequence: u64,
@@ -39,7 +39,7 @@ pub struct Digest {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// Functions that are not listed have not changed.
     Changes,
     /// Part of a full report. Functions that are in none of its parts, from the first to the last, no longer exist.
@@ -47,7 +47,7 @@ pub enum Scope {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FunctionActivity {
+pub(crate) struct FunctionActivity {
     pub id: FunctionId,
     pub called: Tick,
     pub in_flight: u32,
@@ -58,7 +58,7 @@ pub struct FunctionActivity {
 
 impl Digest {
     /// Leaves out names of more than 255 bytes, which Kubernetes does not allow.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let fits = |id: &FunctionId| [&id.namespace, &id.name].iter().all(|text| (1..=255).contains(&text.len()));
         let functions: Vec<_> = self.functions.iter().filter(|function| fits(&function.id)).collect();
         let mut out = Writer::with_capacity(32 + 40 * functions.len());
@@ -84,7 +84,7 @@ impl Digest {
         out.0
     }
 
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
         if ![VERSION, VERSION_WITHOUT_WORK].contains(&version) {

@@ -22,7 +22,7 @@ const KEYS_MAX: usize = 4;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Kubernetes takes about a minute to update a mounted Secret.
-pub const RELOAD_PERIOD: Duration = Duration::from_secs(5);
+pub(crate) const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
 /// A new random key, as a line of a key file.
 pub fn generate() -> String {

@@ -3,11 +3,12 @@
 //! A gateway opens one connection to each peer that it calls and multiplexes its calls on it. Peers authenticate with a
 //! shared key (`noise`, `handshake`). Requests go to the service that is registered for their [`CallKind`].
 //! Unauthenticated connections get no reply, and `limits` bounds the memory of every connection.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
 mod client;
 mod dial;
-pub mod digest;
+mod digest;
 mod frame;
 mod handshake;
 mod inbox;

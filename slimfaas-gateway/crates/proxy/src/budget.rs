@@ -84,7 +84,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
     }
 
     /// Like `take`, but waits up to `timeout` for other grants to be released.
-    pub async fn take_within(
+    pub(crate) async fn take_within(
         self: &Arc<Self>,
         client: IpAddr,
         function: F,
@@ -151,7 +151,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
     }
 
     /// The amount that a client holds.
-    pub fn held_by(&self, client: IpAddr) -> u64 {
+    pub(crate) fn held_by(&self, client: IpAddr) -> u64 {
         self.accounts.lock().clients.get(&account_of(client)).map_or(0, |client| client.held)
     }
 
@@ -217,7 +217,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
     }
 
     /// Like `grow`, but waits up to `timeout` for other grants to be released.
-    pub async fn grow_within(&mut self, by: u64, timeout: Duration) -> Result<(), Exhausted> {
+    pub(crate) async fn grow_within(&mut self, by: u64, timeout: Duration) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
         budget.within(timeout, || self.try_grow(by)).await
     }

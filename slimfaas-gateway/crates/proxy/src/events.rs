@@ -1,7 +1,7 @@
 //! Names of events, validation of CloudEvents, and files for bodies. `proxy::publish` delivers events.
 
-pub mod cloud_event;
-pub mod name;
-pub mod prefer;
+pub(crate) mod cloud_event;
+pub(crate) mod name;
+pub(crate) mod prefer;
 pub mod publisher;
-pub mod spool;
+pub(crate) mod spool;

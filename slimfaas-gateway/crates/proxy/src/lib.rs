@@ -1,12 +1,13 @@
 //! The traffic plane: the life of a request, from its head to its outcome. `serve_request` reads top to bottom.
 //!
 //! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod admission;
 pub mod body;
 pub mod budget;
-pub mod caller;
-pub mod cors;
+mod caller;
+mod cors;
 pub mod dashboard;
 pub mod deliver;
 pub mod direct;
@@ -29,7 +30,7 @@ pub mod token;
 mod trace;
 pub mod upstream;
 pub mod visibility;
-pub mod wake;
+mod wake;
 
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -8,7 +8,7 @@ use crate::dashboard::DashboardFile;
 use crate::rejection::Rejection;
 
 /// Methods that a function may be called with (reference §1.6).
-pub const FUNCTION_METHODS: &str = "GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS";
+pub(crate) const FUNCTION_METHODS: &str = "GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS";
 
 /// Of the paths of synchronous calls.
 pub(crate) const FUNCTION_PREFIX: &str = "/function/";

@@ -14,7 +14,7 @@ use slimfaas_runtime::drain;
 use subtle::ConstantTimeEq;
 
 /// Shorter tokens can be guessed and are ignored. `openssl rand -base64 32` makes 44 characters.
-pub const CHARACTERS_MIN: usize = 32;
+pub(crate) const CHARACTERS_MIN: usize = 32;
 
 const FILE_BYTES_MAX: u64 = 4096;
 

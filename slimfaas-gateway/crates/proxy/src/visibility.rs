@@ -21,7 +21,7 @@ pub fn of_path(spec: &FunctionSpec, path: &RequestPath<'_>) -> Visibility {
 
 /// The visibility of an event for `path`. A subscription's visibility overrides the function's default, but not its
 /// path rules, since the publisher chooses the path.
-pub fn of_event(spec: &FunctionSpec, subscription: Visibility, path: &RequestPath<'_>) -> Visibility {
+pub(crate) fn of_event(spec: &FunctionSpec, subscription: Visibility, path: &RequestPath<'_>) -> Visibility {
     match subscription {
         Visibility::Private => Visibility::Private,
         Visibility::Public => of_path_or(spec, path, Visibility::Public),

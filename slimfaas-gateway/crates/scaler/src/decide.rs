@@ -274,25 +274,25 @@ pub fn own(reading: &Reading<'_>) -> Own {
 }
 
 /// Whether a call would make the function start, or need its dependencies for a start that goes on.
-pub fn would_start(reading: &Reading<'_>) -> bool {
+pub(crate) fn would_start(reading: &Reading<'_>) -> bool {
     let is_up = reading.replicas_requested >= replicas_when_needed(reading.spec) && reading.replicas_ready > 0;
     !is_up && !own(reading).starting
 }
 
 /// Until the function's own uses no longer ask for its dependencies, if nothing happens; `None`: they do not.
-pub fn unused_in(reading: &Reading<'_>) -> Option<Duration> {
+pub(crate) fn unused_in(reading: &Reading<'_>) -> Option<Duration> {
     let since_used = reading.uses().filter_map(|(age, _)| age).min()?;
     reading.idle_timeout().checked_sub(since_used).filter(|left| !left.is_zero())
 }
 
 /// `ReplicasAtStart` may be below `ReplicasMin`, which then wins; and it may be zero: as nothing would ever answer the
 /// call that needs the function (or make it ready for its dependents), that means one.
-pub fn replicas_when_needed(spec: &FunctionSpec) -> u32 {
+pub(crate) fn replicas_when_needed(spec: &FunctionSpec) -> u32 {
     spec.replicas_min.max(replicas_to_be_ready(spec))
 }
 
 /// Ready replicas from which dependents may start.
-pub fn replicas_to_be_ready(spec: &FunctionSpec) -> u32 {
+pub(crate) fn replicas_to_be_ready(spec: &FunctionSpec) -> u32 {
     spec.replicas_at_start.max(1)
 }
 

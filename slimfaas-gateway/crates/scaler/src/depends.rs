@@ -24,7 +24,7 @@ const RECHECK_UNKNOWN: Duration = Duration::from_secs(5);
 
 /// Who depends on what. Changing a function costs time in proportion to its own dependencies.
 #[derive(Debug, Default)]
-pub struct DependencyGraph {
+pub(crate) struct DependencyGraph {
     /// What each function depends on, in the order of its `depends_on`.
     functions: BTreeMap<FunctionId, Vec<Edge>>,
     /// The functions that name a workload in `depends_on`, whether that workload is a function or not.
@@ -56,7 +56,7 @@ pub enum BlockerKind {
 
 impl Blocker {
     /// When to check again; `None`: the table reports the change.
-    pub fn recheck(&self) -> Option<Duration> {
+    pub(crate) fn recheck(&self) -> Option<Duration> {
         match self.kind {
             BlockerKind::Function => None,
             BlockerKind::Other => Some(RECHECK_OTHER),
@@ -79,7 +79,7 @@ fn name(dependency: &Dependency) -> &str {
 
 /// What the dependents of a function ask of it, each with one that asks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub(crate) struct Asked {
     pub busy: Option<FunctionId>,
     pub starting: Option<FunctionId>,
     pub used: Option<(Duration, FunctionId)>,
@@ -87,7 +87,7 @@ pub struct Asked {
 
 impl DependencyGraph {
     /// Inserts a function or replaces what it depends on. False: nothing changed.
-    pub fn put(&mut self, id: &FunctionId, depends_on: &[Dependency]) -> bool {
+    pub(crate) fn put(&mut self, id: &FunctionId, depends_on: &[Dependency]) -> bool {
         let known = self.functions.get(id);
         if known.is_some_and(|edges| edges.iter().map(|edge| &edge.dependency).eq(depends_on)) {
             return false;
@@ -110,7 +110,7 @@ impl DependencyGraph {
         true
     }
 
-    pub fn remove(&mut self, id: &FunctionId) {
+    pub(crate) fn remove(&mut self, id: &FunctionId) {
         for workload in self.functions.remove(id).into_iter().flatten().filter_map(|edge| edge.workload) {
             if let btree_map::Entry::Occupied(mut dependents) = self.dependents.entry(workload) {
                 dependents.get_mut().remove(id);
@@ -121,7 +121,7 @@ impl DependencyGraph {
         }
     }
 
-    pub fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+    pub(crate) fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
         self.dependents.get(id).into_iter().flatten()
     }
 
@@ -131,18 +131,18 @@ impl DependencyGraph {
     }
 
     /// All functions that depend on `id`, directly or not, without itself.
-    pub fn dependents(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
+    pub(crate) fn dependents(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
         // A workload that is not a function passes nothing on.
         if self.functions.contains_key(id) { reachable(id, |id| self.direct_dependents(id)) } else { BTreeSet::new() }
     }
 
     /// All functions that `id` depends on, directly or not, without itself.
-    pub fn dependencies(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
+    pub(crate) fn dependencies(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
         reachable(id, |id| self.direct_dependencies(id))
     }
 
     /// What the dependents of `id` ask of it; `own`: what each asks by itself.
-    pub fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> Own) -> Asked {
+    pub(crate) fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> Own) -> Asked {
         let mut asked = Asked::default();
         for dependent in self.dependents(id) {
             let Own { busy, starting, since_used } = own(dependent);
@@ -160,7 +160,7 @@ impl DependencyGraph {
     /// The first dependency of `id` that is not ready.
     ///
     /// `is_ready` answers for functions; `other` for anything else, with `None` for what does not exist.
-    pub fn blocker(
+    pub(crate) fn blocker(
         &self,
         id: &FunctionId,
         is_ready: impl Fn(&FunctionId) -> bool,
@@ -181,7 +181,10 @@ impl DependencyGraph {
     }
 
     /// What is wrong with the dependencies: cycles, and names that mean nothing.
-    pub fn problems(&self, other: impl Fn(&FunctionId, &Dependency) -> Option<bool>) -> Vec<(FunctionId, Problem)> {
+    pub(crate) fn problems(
+        &self,
+        other: impl Fn(&FunctionId, &Dependency) -> Option<bool>,
+    ) -> Vec<(FunctionId, Problem)> {
         let mut problems = Vec::new();
         for cycle in self.cycles(self.functions.keys()) {
             let problem = Problem::new("DependsOn", describe(&cycle));
@@ -197,7 +200,7 @@ impl DependencyGraph {
 
     /// Shortest cycles, such that each of `ids` that is on some cycle is on one of these. Each begins with one of
     /// `ids` and does not repeat it.
-    pub fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
+    pub(crate) fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
         let mut named = BTreeSet::new();
         let mut cycles = Vec::new();
         for id in ids {
@@ -244,7 +247,7 @@ impl DependencyGraph {
     }
 }
 
-pub fn describe(cycle: &[&FunctionId]) -> String {
+pub(crate) fn describe(cycle: &[&FunctionId]) -> String {
     let names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|id| &*id.name).collect();
     format!("cycle {}; these functions do not wait for each other", names.join(" -> "))
 }

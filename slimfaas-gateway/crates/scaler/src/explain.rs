@@ -403,7 +403,7 @@ pub fn span(time: Duration) -> String {
 }
 
 /// A configured time: `90 s`, `5 min`, `2 h`.
-pub fn exactly(time: Duration) -> String {
+pub(crate) fn exactly(time: Duration) -> String {
     match time.as_secs() {
         secs if secs > 0 && secs % 3600 == 0 => format!("{} h", secs / 3600),
         secs if secs > 0 && secs % 60 == 0 => format!("{} min", secs / 60),

@@ -18,7 +18,7 @@ const MARGIN: f64 = 0.05;
 
 /// What is remembered of one function.
 #[derive(Clone, Debug)]
-pub struct CallForecast {
+pub(crate) struct CallForecast {
     last_call: Tick,
     /// Between a call and the next one, the latest last.
     gaps: VecDeque<Duration>,
@@ -41,7 +41,7 @@ impl Default for CallForecast {
 
 impl CallForecast {
     /// Follows the function's last call. `None`: its calls do not come by the clock, or this one is overdue.
-    pub fn expected(&mut self, last_call: Tick, now: Tick) -> Option<ExpectedCall> {
+    pub(crate) fn expected(&mut self, last_call: Tick, now: Tick) -> Option<ExpectedCall> {
         if self.last_call < last_call {
             let gap = self.last_call.until(last_call);
             if self.last_call != Tick::NEVER && gap >= GAP_MIN {

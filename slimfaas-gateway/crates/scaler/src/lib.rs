@@ -2,15 +2,16 @@
 //!
 //! The worker sleeps until a decision may have changed: the table changes, a call needs a function that sleeps, or a
 //! deadline passes. There is no period, and a pass costs time in proportion to the functions concerned.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod authority;
 pub mod decide;
 pub mod demand;
-pub mod depends;
+mod depends;
 pub mod explain;
-pub mod forecast;
+mod forecast;
 mod plan;
-pub mod schedule;
+mod schedule;
 pub mod scraper;
 mod tracker;
 pub mod triggers;
@@ -98,7 +99,7 @@ impl WakeHandle {
 
     /// Records a call, and notifies the scaler if it wakes something: this function, or another one through `DependsOn`
     /// or by waking with any. For every call, also those to functions that are up.
-    pub fn note_call(&self, function: &Function, tick: Tick) {
+    pub(crate) fn note_call(&self, function: &Function, tick: Tick) {
         function.live.note_call(tick);
         if function.live.take_call_awaited() {
             self.notify(function);

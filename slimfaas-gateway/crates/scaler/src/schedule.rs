@@ -13,7 +13,7 @@ use slimfaas_model::zone;
 
 /// The schedule at one instant; it holds until `next_change`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The latest wake-up that has passed. It counts as a call, so it matters for one inactivity timeout.
     pub last_wake: Option<DateTime<Utc>>,
     /// Replaces the function's own inactivity timeout.
@@ -26,7 +26,7 @@ pub struct Outcome {
 const DAYS_AROUND: u64 = 2;
 
 /// Reads `schedule` at `now`.
-pub fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> Outcome {
+pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> Outcome {
     let zone = schedule.zone;
     let days = days_around(now.with_timezone(&zone).date_naive());
     let (last_wake, next_wake) = around(now, schedule.wake_ups.iter().flat_map(|time| instants(zone, &days, *time)));

@@ -4,7 +4,7 @@
 //! Read `promql` for the queries that are understood, then `samples`, `eval` and `policy`.
 
 pub mod eval;
-pub mod policy;
+pub(crate) mod policy;
 pub mod promql;
 pub mod samples;
 

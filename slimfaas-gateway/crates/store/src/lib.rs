@@ -3,6 +3,7 @@
 //! [`Store::open`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
 //! polled; and the effects of applied commands on this process. This file has the types and the reads, `raft.rs`
 //! everything that needs Raft. `docs/internals/store.md` says in which order to read the directory.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod bodies;
 pub mod private;
@@ -60,7 +61,7 @@ pub const LOG_BYTES: u64 = 128 << 20;
 
 /// An encoded request with its body. Larger bodies are files: a log entry delays all later ones, and a row of the state
 /// must fit a snapshot chunk, which the peer port limits to 1 MiB.
-pub const REQUEST_BYTES_MAX: usize = 256 << 10;
+pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 /// The handle: proposes, reads, and serves peers.
 #[derive(Clone)]

@@ -60,7 +60,7 @@ impl ReplicatedState {
     }
 
     /// Applies the log entry with this index and content.
-    pub fn apply<T: Tables>(
+    pub(crate) fn apply<T: Tables>(
         &mut self,
         index: u64,
         content: Bytes,
@@ -88,7 +88,7 @@ impl ReplicatedState {
     }
 
     /// Writes the changes in memory. To be called at the end of each entry.
-    pub fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
+    pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.queue.save(tables)
     }
 
@@ -179,7 +179,7 @@ impl ReplicatedState {
 }
 
 /// Copies those requests of an entry that are still needed to a table, before the entry is purged.
-pub fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
+pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
     let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
     for command in batches.into_iter().flat_map(|batch| batch.commands) {
         let Command::Enqueue(enqueue) = command else { continue };

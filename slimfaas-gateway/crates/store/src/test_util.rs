@@ -1,4 +1,11 @@
 //! In-process clusters for tests, in this crate and, with the feature `test-util`, in others.
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    clippy::new_without_default,
+    clippy::unwrap_used,
+    reason = "test code"
+)]
 
 pub mod bodies;
 pub mod cluster;

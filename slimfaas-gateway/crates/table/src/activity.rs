@@ -176,11 +176,11 @@ impl Live {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    pub fn remote_in_flight(&self) -> u32 {
+    pub(crate) fn remote_in_flight(&self) -> u32 {
         self.remote_in_flight.load(Ordering::Relaxed)
     }
 
-    pub fn remote_waiting(&self) -> u32 {
+    pub(crate) fn remote_waiting(&self) -> u32 {
         self.remote_waiting.load(Ordering::Relaxed)
     }
 
@@ -199,7 +199,7 @@ impl Live {
         self.changed.notified()
     }
 
-    pub fn wake_waiters(&self) {
+    pub(crate) fn wake_waiters(&self) {
         self.changed.notify_waiters();
         self.slot_queue.notify_head();
     }

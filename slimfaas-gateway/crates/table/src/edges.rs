@@ -12,7 +12,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::Tick;
 
 /// Pairs of a caller and a function, of all functions together.
-pub const PAIRS_MAX: u32 = 4096;
+pub(crate) const PAIRS_MAX: u32 = 4096;
 
 /// Callers of one function, so that it leaves room for others.
 const CALLERS_MAX: usize = 256;

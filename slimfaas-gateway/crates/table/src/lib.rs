@@ -2,18 +2,19 @@
 //!
 //! A change costs time in proportion to the functions that changed: readers that follow the table ask for the ids with
 //! [`Table::changed_since`].
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
 pub mod cluster;
 pub mod edges;
-pub mod freezing;
+mod freezing;
 pub mod places;
 pub mod probe;
 pub mod start;
 pub mod turns;
 pub mod view;
 pub mod wake;
-pub mod work;
+mod work;
 
 use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -55,7 +55,7 @@ impl Turns {
         }
     }
 
-    pub fn is_slot_awaited(&self) -> bool {
+    pub(crate) fn is_slot_awaited(&self) -> bool {
         self.awaiting.load(Ordering::SeqCst) > 0
     }
 

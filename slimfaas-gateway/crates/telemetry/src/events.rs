@@ -63,10 +63,10 @@ impl DeliveryOutcome {
 
 /// Events that are counted by their own names. Only those with a subscriber are counted at all, so that publishers
 /// cannot invent series; owners that keep renaming theirs cannot either.
-pub const NAMES_MAX: usize = 256;
+pub(crate) const NAMES_MAX: usize = 256;
 
 /// The label of all further ones.
-pub const OTHERS: &str = "(others)";
+pub(crate) const OTHERS: &str = "(others)";
 
 /// One event's counts.
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ impl EventStats {
         counts
     }
 
-    pub fn each(&self) -> Vec<(Arc<str>, Arc<EventCounts>)> {
+    pub(crate) fn each(&self) -> Vec<(Arc<str>, Arc<EventCounts>)> {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.iter().map(|(name, counts)| (Arc::clone(name), Arc::clone(counts))).collect()
     }

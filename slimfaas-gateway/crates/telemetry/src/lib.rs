@@ -1,4 +1,5 @@
 //! What the gateway says of itself: logs, metrics and traces, and their export.
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod events;
 pub mod log;

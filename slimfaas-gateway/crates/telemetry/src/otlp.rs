@@ -4,12 +4,12 @@
 
 mod logs;
 mod metrics;
-pub mod outbox;
+pub(crate) mod outbox;
 mod pending;
 mod send;
 mod span_batch;
-pub mod spans;
-pub mod stats;
+pub(crate) mod spans;
+pub(crate) mod stats;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use slimfaas_runtime::clock::Tick;
 
 /// New traces that are recorded in any case, per second.
-pub const NEW_PER_SECOND: u32 = 100;
+pub(crate) const NEW_PER_SECOND: u32 = 100;
 
 /// Traces that are recorded since something went wrong or slowly, though the sampler had decided otherwise, per second.
-pub const LATE_PER_SECOND: u32 = 50;
+pub(crate) const LATE_PER_SECOND: u32 = 50;
 
 /// The share of further new traces.
 const RATIO_BEYOND: f64 = 0.01;

@@ -58,7 +58,7 @@ impl EndTime {
         Self { at: clock::now(), nanos: clock::unix_nanos() }
     }
 
-    pub fn unix_nanos(&self, instant: Instant) -> u64 {
+    pub(crate) fn unix_nanos(&self, instant: Instant) -> u64 {
         let before = self.at.saturating_duration_since(instant).as_nanos();
         self.nanos.saturating_sub(u64::try_from(before).unwrap_or(u64::MAX))
     }
@@ -407,11 +407,11 @@ pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
     headers.get(TRACEPARENT).and_then(|header| TraceContext::parse(header.as_bytes()))
 }
 
-pub fn new_trace() -> TraceId {
+pub(crate) fn new_trace() -> TraceId {
     TraceId(NonZeroU128::from(random()) | u128::from(random().get()) << 64)
 }
 
-pub fn new_span() -> SpanId {
+pub(crate) fn new_span() -> SpanId {
     SpanId(random())
 }
 

@@ -13,7 +13,7 @@ use slimfaas_table::start::ColdStart;
 pub const METHODS: [&str; 8] = ["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS", "OTHER"];
 
 /// Reasons of `Rejection::name`, in a fixed order.
-pub const REASONS: [&str; 30] = [
+pub(crate) const REASONS: [&str; 30] = [
     "not-found",
     "method-not-allowed",
     "bad-request",

@@ -41,7 +41,7 @@ const PART: Duration = Duration::from_secs(150);
 const DAY_SECS: u64 = 24 * 3600;
 
 /// What the status is read from.
-pub struct StatusSources {
+pub(crate) struct StatusSources {
     pub table: Arc<Table>,
     pub history: Arc<History>,
     pub cluster: Arc<dyn Cluster>,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::mountinfo::{self, Mount};
 
 /// Relative to the root, like the paths below.
-pub const KERNEL_BTF: &str = "sys/kernel/btf/vmlinux";
+pub(crate) const KERNEL_BTF: &str = "sys/kernel/btf/vmlinux";
 const KERNEL_RELEASE: &str = "proc/sys/kernel/osrelease";
 const STATUS: &str = "proc/self/status";
 const UID_MAP: &str = "proc/self/uid_map";

@@ -48,7 +48,7 @@ const fn hook(name: &'static str, major: u32, minor: u32, purpose: &'static str)
     Hook { name, since: KernelVersion { major, minor }, purpose }
 }
 
-pub const HOOKS: [Hook; 8] = [
+pub(crate) const HOOKS: [Hook; 8] = [
     hook("cgroup/connect4 and connect6", 4, 17, "run when a process connects"),
     hook("socket storage in connect and sock_ops", 5, 3, "store identity and verdict with the socket"),
     hook("cgroup/getsockopt", 5, 3, "answer the gateway who its caller is"),
@@ -59,7 +59,7 @@ pub const HOOKS: [Hook; 8] = [
     hook("TCP header options in sock_ops", 5, 10, "write the tag into the SYN, and read it"),
 ];
 
-pub const LOWEST_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 10 };
+pub(crate) const LOWEST_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 10 };
 
 #[cfg(test)]
 mod tests {

@@ -13,17 +13,17 @@ pub struct Mount {
 }
 
 impl Mount {
-    pub fn is_cgroup2(&self) -> bool {
+    pub(crate) fn is_cgroup2(&self) -> bool {
         self.fs_type == "cgroup2"
     }
 
-    pub fn is_bpffs(&self) -> bool {
+    pub(crate) fn is_bpffs(&self) -> bool {
         self.fs_type == "bpf"
     }
 }
 
 /// Returns the mounts in the order of the file; skips malformed lines.
-pub fn parse(text: &str) -> Vec<Mount> {
+pub(crate) fn parse(text: &str) -> Vec<Mount> {
     text.lines().filter_map(parse_line).collect()
 }
 

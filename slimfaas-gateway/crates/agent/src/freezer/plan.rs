@@ -11,7 +11,7 @@ use slimfaas_runtime::clock::Instant;
 
 /// How long nothing may happen, for different reasons.
 #[derive(Clone, Copy, Debug)]
-pub struct FreezeTimes {
+pub(crate) struct FreezeTimes {
     /// Before a pod is frozen. Longer than the heartbeats of brokers, leases and registries, so that pods which keep some
     /// are not frozen.
     pub quiet: Duration,
@@ -37,7 +37,7 @@ const UNFIT: Duration = Duration::from_secs(3600);
 const IDLE_PART: u32 = 100;
 
 #[derive(Debug, Default)]
-pub struct FreezePlan {
+pub(crate) struct FreezePlan {
     phase: Phase,
 }
 
@@ -78,7 +78,7 @@ enum Memory {
 
 /// A running pod at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
+pub(crate) struct Look {
     pub at: Instant,
     pub arrivals: Arrivals,
     /// CPU time of all its processes so far.
@@ -88,7 +88,7 @@ pub struct Look {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Look again after this time.
     Wait(Duration),
     /// Freeze the pod, and call [`FreezePlan::frozen`] or [`FreezePlan::disturbed`].
@@ -99,16 +99,16 @@ pub enum Step {
 
 impl FreezePlan {
     /// It was not allowed to be frozen when last looked at.
-    pub fn is_awake(&self) -> bool {
+    pub(crate) fn is_awake(&self) -> bool {
         matches!(self.phase, Phase::Awake)
     }
 
     /// Whether the pod is or should be frozen, apart from a visit.
-    pub fn is_frozen(&self) -> bool {
+    pub(crate) fn is_frozen(&self) -> bool {
         matches!(self.phase, Phase::Frozen { .. } | Phase::Visited { .. })
     }
 
-    pub fn state(&self) -> FreezeState {
+    pub(crate) fn state(&self) -> FreezeState {
         match &self.phase {
             Phase::Frozen { memory: Memory::PagedOut, .. } | Phase::Visited { memory: Memory::PagedOut, .. } => {
                 FreezeState::PagedOut
@@ -120,7 +120,7 @@ impl FreezePlan {
     }
 
     /// What to do now. Call it again after [`Step::Thaw`] and [`Step::PageOut`].
-    pub fn step(&mut self, look: Look, may_freeze: bool, times: FreezeTimes) -> Step {
+    pub(crate) fn step(&mut self, look: Look, may_freeze: bool, times: FreezeTimes) -> Step {
         let now = look.at;
         match &mut self.phase {
             Phase::Unfit { until, .. } if now < *until => Step::Wait(*until - now),
@@ -192,7 +192,7 @@ impl FreezePlan {
     }
 
     /// The pod is frozen, and nothing has arrived since `arrivals` were read.
-    pub fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
+    pub(crate) fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
         let memory = match self.phase {
             Phase::Visited { memory, .. } => memory,
             _ => Memory::Resident { until: now + times.page_out },
@@ -201,7 +201,7 @@ impl FreezePlan {
     }
 
     /// The memory of the frozen pod is out.
-    pub fn paged_out(&mut self) {
+    pub(crate) fn paged_out(&mut self) {
         if let Phase::Frozen { memory, .. } | Phase::Visited { memory, .. } = &mut self.phase {
             *memory = Memory::PagedOut;
         }
@@ -209,7 +209,7 @@ impl FreezePlan {
 
     /// The pod is not frozen: something arrived meanwhile, or there is a reason that may end soon.
     /// Returns when to look again.
-    pub fn disturbed(&mut self, look: Look, times: FreezeTimes, reason: Option<&'static str>) -> Duration {
+    pub(crate) fn disturbed(&mut self, look: Look, times: FreezeTimes, reason: Option<&'static str>) -> Duration {
         match (&mut self.phase, reason) {
             (Phase::Quieting { .. }, Some(reason)) => self.postpone(look.at, times, reason),
             // The next look takes what has arrived into account.

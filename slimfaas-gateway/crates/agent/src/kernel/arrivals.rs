@@ -69,7 +69,7 @@ impl ArrivalCounters {
     }
 
     /// Has the next arrival for the pod reported.
-    pub fn report_next(&mut self, pod: u64) -> Result<(), KernelError> {
+    pub(crate) fn report_next(&mut self, pod: u64) -> Result<(), KernelError> {
         self.frozen.insert(&pod, &1)
     }
 }

@@ -127,7 +127,7 @@ impl Arrival {
     }
 
     /// Runs `work` and drops it if the grant is revoked.
-    pub async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
+    pub(crate) async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
         tokio::select! {
             biased; // finished work counts
             done = work => Ok(done),

@@ -100,7 +100,7 @@ impl PlainRequest {
     }
 
     /// `X-Forwarded-For` as the client sent it.
-    pub fn forwarded_for(&self) -> Option<&str> {
+    pub(crate) fn forwarded_for(&self) -> Option<&str> {
         let (_, chain) = self.headers().find(|(name, _)| *name == "x-forwarded-for")?;
         Some(std::str::from_utf8(chain).ok()?.rsplit_once(", ")?.0)
     }
@@ -250,7 +250,7 @@ pub fn write_response(
     Ok(found)
 }
 
-pub fn write_status(output: &mut BytesMut, status: StatusCode, reason: &str) {
+pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &str) {
     for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
         output.extend_from_slice(part.as_bytes());
     }
@@ -285,7 +285,7 @@ fn write_value(output: &mut BytesMut, parts: &[&[u8]]) {
 }
 
 /// Writes all headers but the length.
-pub fn write_map(headers: &HeaderMap, output: &mut BytesMut) {
+pub(crate) fn write_map(headers: &HeaderMap, output: &mut BytesMut) {
     for (name, value) in headers.iter().filter(|(name, _)| **name != header::CONTENT_LENGTH) {
         write_header(output, name.as_str(), value.as_bytes());
     }

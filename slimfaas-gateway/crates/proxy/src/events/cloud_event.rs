@@ -16,7 +16,7 @@ const PREFIX: &str = "ce-";
 
 /// The content mode of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Not a CloudEvent.
     Plain,
     /// Attributes in headers, data in the body.
@@ -39,14 +39,14 @@ pub enum NotAnEvent {
 
 /// The types of the events in a structured body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventTypes {
+pub(crate) struct EventTypes {
     /// Of the first event; `None` for an empty batch.
     pub event_type: Option<String>,
     /// The first different type in a batch.
     pub other_type: Option<String>,
 }
 
-pub fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
+pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(plain_or_binary(headers)) };
     let content_type = String::from_utf8_lossy(content_type.as_bytes());
     let mut parts = content_type.split(';').map(str::trim);
@@ -77,7 +77,7 @@ fn plain_or_binary(headers: &HeaderMap) -> Mode {
 }
 
 /// Validates an event in binary mode and returns its type.
-pub fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
+pub(crate) fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
     let mut attributes = BTreeMap::new();
     for name in headers.keys() {
         let Some(attribute) = name.as_str().strip_prefix(PREFIX) else { continue };
@@ -99,7 +99,7 @@ fn header_text(attribute: &str, value: &HeaderValue) -> Result<String, NotAnEven
 }
 
 /// Validates an event or a batch. Only attributes need memory, not data.
-pub fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes, NotAnEvent> {
+pub(crate) fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes, NotAnEvent> {
     let read = match mode {
         Mode::Batch => serde_json::from_reader(body).map(|EventBatch(found)| found),
         _ => serde_json::from_reader(body)

@@ -2,11 +2,11 @@
 
 use slimfaas_model::percent;
 
-pub const NAME_BYTES_MAX: usize = 256;
+pub(crate) const NAME_BYTES_MAX: usize = 256;
 
 /// Why a name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NameError {
+pub(crate) enum NameError {
     #[error("the event's name is empty")]
     Empty,
     #[error("the event's name has more than {NAME_BYTES_MAX} bytes")]
@@ -18,13 +18,13 @@ pub enum NameError {
 }
 
 /// Decodes and validates a path segment.
-pub fn from_segment(raw: &str) -> Result<String, NameError> {
+pub(crate) fn from_segment(raw: &str) -> Result<String, NameError> {
     let name = percent::decode(raw).ok_or(NameError::Encoding)?;
     check(&name).map(|()| name)
 }
 
 /// Names are case sensitive.
-pub fn check(name: &str) -> Result<(), NameError> {
+pub(crate) fn check(name: &str) -> Result<(), NameError> {
     match name {
         "" => Err(NameError::Empty),
         _ if name.len() > NAME_BYTES_MAX => Err(NameError::TooLong),

@@ -24,7 +24,7 @@ const FILE_BYTES_MAX: u64 = 2 << 30;
 const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SpoolLimits {
+pub(crate) struct SpoolLimits {
     /// All files together; `None`: half of the disk, and at most 2 GiB.
     pub file_bytes: Option<u64>,
     /// Bytes of the disk that must stay free.
@@ -32,7 +32,7 @@ pub struct SpoolLimits {
 }
 
 /// The files and their directory, which is emptied at start.
-pub struct Spool {
+pub(crate) struct Spool {
     dir: PathBuf,
     /// Shows other processes that the directory is in use.
     _lock: Option<File>,
@@ -54,7 +54,7 @@ pub enum SpoolError {
 
 impl Spool {
     /// Creates an empty directory with mode 0700. If that fails, the spool rejects all bodies.
-    pub fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
+    pub(crate) fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
         let (lock, made) = match prepare(&dir) {
             Ok(lock) => (Some(lock), Ok(())),
             Err(error) => (None, Err(error)),
@@ -67,12 +67,12 @@ impl Spool {
         (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0) }, made)
     }
 
-    pub fn state(&self) -> BudgetState {
+    pub(crate) fn state(&self) -> BudgetState {
         self.budget.state()
     }
 
     /// Creates a file for the body with this buffer.
-    pub async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
+    pub(crate) async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
         self.check_room()?;
         let grant = buffer.share_of(&self.budget, 0).map_err(|full| SpoolError::Full(full.limit))?;
         let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
@@ -113,7 +113,7 @@ fn lock(dir: &Path) -> io::Result<File> {
 }
 
 /// Removes directories next to `own` that start with `prefix` and whose process has ended.
-pub fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
+pub(crate) fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
     let Some(parent) = own.parent() else { return Ok(()) };
     for entry in std::fs::read_dir(parent)? {
         let entry = entry?;
@@ -138,14 +138,14 @@ impl Drop for Spool {
 }
 
 /// An unfinished file, deleted when dropped.
-pub struct SpoolWriter<'a> {
+pub(crate) struct SpoolWriter<'a> {
     spool: &'a Spool,
     file: tokio::fs::File,
     stored: SpoolFile,
 }
 
 impl SpoolWriter<'_> {
-    pub async fn write(&mut self, data: Bytes) -> Result<(), SpoolError> {
+    pub(crate) async fn write(&mut self, data: Bytes) -> Result<(), SpoolError> {
         let (before, length) = (self.stored.bytes, data.len() as u64);
         self.stored.grow(length, &self.spool.budget)?;
         if before / ROOM_CHECK_BYTES != self.stored.bytes / ROOM_CHECK_BYTES {
@@ -155,7 +155,7 @@ impl SpoolWriter<'_> {
     }
 
     /// Completes the file.
-    pub async fn finish(mut self) -> Result<SpoolFile, SpoolError> {
+    pub(crate) async fn finish(mut self) -> Result<SpoolFile, SpoolError> {
         self.file.flush().await.map_err(SpoolError::Disk)?;
         if let Some(grant) = &self.stored.grant {
             grant.holding().hand_on();
@@ -165,13 +165,13 @@ impl SpoolWriter<'_> {
 }
 
 /// A complete body, for any number of deliveries.
-pub enum Payload {
+pub(crate) enum Payload {
     Memory(Bytes),
     File(SpoolFile),
 }
 
 impl Payload {
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Memory(bytes) => bytes.len() as u64,
             Self::File(file) => file.bytes,
@@ -180,7 +180,7 @@ impl Payload {
 }
 
 /// Deleted when dropped.
-pub struct SpoolFile {
+pub(crate) struct SpoolFile {
     path: PathBuf,
     bytes: u64,
     /// Released after the file is deleted.
@@ -188,7 +188,7 @@ pub struct SpoolFile {
 }
 
 impl SpoolFile {
-    pub fn open(&self) -> io::Result<File> {
+    pub(crate) fn open(&self) -> io::Result<File> {
         File::open(&self.path)
     }
 

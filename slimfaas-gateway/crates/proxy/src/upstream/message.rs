@@ -138,7 +138,7 @@ impl ConnectionScan {
 }
 
 /// A plain number: servers disagree on other forms, such as `+5` or `5, 5`.
-pub fn parse_length(value: &[u8]) -> Option<u64> {
+pub(crate) fn parse_length(value: &[u8]) -> Option<u64> {
     let is_plain = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(value).ok().filter(|_| is_plain)?.parse().ok()
 }
@@ -224,7 +224,7 @@ fn more(input: &BytesMut) -> Result<BodyPart, Malformed> {
     if input.len() > FRAMING_BYTES_MAX { Err(Malformed) } else { Ok(BodyPart::Data(0)) }
 }
 
-pub fn write_header(output: &mut BytesMut, name: &str, value: &[u8]) {
+pub(crate) fn write_header(output: &mut BytesMut, name: &str, value: &[u8]) {
     output.reserve(name.len() + value.len() + 4);
     for part in [name.as_bytes(), b": ", value, b"\r\n"] {
         output.extend_from_slice(part);

@@ -14,7 +14,7 @@ const HISTORY_MAX: Duration = Duration::from_secs(3600);
 
 /// One trigger at one moment.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct TriggerReading {
+pub(crate) struct TriggerReading {
     pub metric_type: MetricType,
     pub threshold: f64,
     /// It has a `Source`, so its number exists while the function has no pods.
@@ -27,7 +27,7 @@ pub struct TriggerReading {
 ///
 /// `None`: they have no say. At zero replicas that is so unless `from_zero` is set, and then only external triggers
 /// count, each with a value above zero.
-pub fn replicas_by_triggers(triggers: &[TriggerReading], current: u32, from_zero: bool) -> Option<u32> {
+pub(crate) fn replicas_by_triggers(triggers: &[TriggerReading], current: u32, from_zero: bool) -> Option<u32> {
     if current == 0 {
         let external = triggers.iter().filter(|trigger| from_zero && trigger.is_external);
         return external.filter_map(|trigger| trigger.replicas(0)).max().filter(|replicas| *replicas > 0);
@@ -54,7 +54,7 @@ impl TriggerReading {
 
 /// What the triggers asked for and what was changed because of it, for one function.
 #[derive(Clone, Debug, Default)]
-pub struct ScaleHistory {
+pub(crate) struct ScaleHistory {
     wanted: VecDeque<Wanted>,
     /// How many replicas were added; negative: removed.
     changes: VecDeque<(Duration, i64)>,
@@ -74,7 +74,14 @@ impl ScaleHistory {
     ///   `ScaleDown`, as HPA does. A new history goes below what it finds only after that window.
     /// - Of several policies, the one that allows most counts on the way up, the one that allows least on the way down,
     ///   as in the original.
-    pub fn allowed(&mut self, now: Duration, current: u32, wanted: u32, replicas_min: u32, spec: &ScaleSpec) -> u32 {
+    pub(crate) fn allowed(
+        &mut self,
+        now: Duration,
+        current: u32,
+        wanted: u32,
+        replicas_min: u32,
+        spec: &ScaleSpec,
+    ) -> u32 {
         let limited = |replicas: u32| replicas.min(spec.replicas_max.unwrap_or(u32::MAX)).max(replicas_min);
         let wanted = limited(wanted);
         let in_window = |window: Duration| self.wanted.iter().filter(move |past| now.saturating_sub(past.at) < window);
@@ -96,7 +103,7 @@ impl ScaleHistory {
     }
 
     /// The cluster accepted a change that the triggers asked for. Wake-ups do not count.
-    pub fn changed(&mut self, now: Duration, from: u32, to: u32) {
+    pub(crate) fn changed(&mut self, now: Duration, from: u32, to: u32) {
         let change = i64::from(to) - i64::from(from);
         expire(&mut self.changes, now, |(at, _)| *at);
         match self.changes.back_mut() {

@@ -155,7 +155,7 @@ impl fmt::Display for QueryError {
 impl std::error::Error for QueryError {}
 
 /// Replaces `${app}` and `${namespace}`, which the queries in the documentation of the original contain.
-pub fn replace_placeholders(query: &str, function: &str, namespace: &str) -> String {
+pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str) -> String {
     query.replace("${app}", function).replace("${namespace}", namespace)
 }
 

@@ -7,9 +7,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub const RESPONSE_BYTES_MAX: usize = 8 << 20;
-pub const LINE_BYTES_MAX: usize = 64 << 10;
-pub const SERIES_MAX: usize = 10_000;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
+pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const SERIES_MAX: usize = 10_000;
 
 /// Of one [`Samples`], roughly: enough for 5 minutes of 10,000 series that are scraped every 5 seconds.
 const STORED_BYTES_MAX: usize = 16 << 20;

@@ -48,7 +48,7 @@ record! {
     }
 }
 
-pub fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Result<Reply> {
+pub(crate) fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Result<Reply> {
     let mut totals = totals(tables)?;
     totals.generation += 1;
     match command {
@@ -73,7 +73,7 @@ pub fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
 }
 
 /// The functions that have a document, or a part of one. Reads all of them.
-pub fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> {
+pub(crate) fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> {
     let rows = tables.scan(StateTable::Documents, &[]);
     rows.map(|row| row.and_then(|(key, value)| decode(StateTable::Documents, &key, value)))
         .map(|part| part.map(|part: DocumentPart| part.function))

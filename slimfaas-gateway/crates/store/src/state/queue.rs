@@ -5,4 +5,4 @@ pub mod command;
 pub mod element;
 pub mod function;
 pub mod plan;
-pub mod retry;
+pub(crate) mod retry;

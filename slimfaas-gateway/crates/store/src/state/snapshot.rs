@@ -49,7 +49,7 @@ pub fn chunk_at(tables: &impl TableReader, position: &Position) -> Result<(Bytes
 }
 
 /// The rows of a chunk; fails if its checksum does not match.
-pub fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)>, DecodeError> {
+pub(crate) fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)>, DecodeError> {
     let Some(at) = chunk.len().checked_sub(4) else { return Err(DecodeError("ends too early")) };
     let (content, sum) = (chunk.slice(..at), chunk.slice(at..));
     if crc32fast::hash(&content).to_be_bytes() != sum[..] {

@@ -101,17 +101,17 @@ pub enum TableError {
 }
 
 impl TableError {
-    pub fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
+    pub(crate) fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
         Self::Corrupt { table, key: key.to_vec(), problem }
     }
 
     /// The disk returns other bytes than were written.
-    pub fn is_corruption(&self) -> bool {
+    pub(crate) fn is_corruption(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::CorruptLog { .. })
     }
 
     /// A row that has its checksum.
-    pub fn undecodable(table: StateTable, key: &[u8]) -> impl Fn(DecodeError) -> Self {
+    pub(crate) fn undecodable(table: StateTable, key: &[u8]) -> impl Fn(DecodeError) -> Self {
         move |error| {
             let place = format!("a row of table {} at key {}", table.as_str(), hex(key));
             Self::OtherVersion { place, problem: error.0 }
@@ -119,7 +119,7 @@ impl TableError {
     }
 
     /// A log entry that has its checksum.
-    pub fn undecodable_entry(index: u64) -> impl Fn(DecodeError) -> Self {
+    pub(crate) fn undecodable_entry(index: u64) -> impl Fn(DecodeError) -> Self {
         move |error| Self::OtherVersion { place: format!("log entry {index}"), problem: error.0 }
     }
 }
@@ -189,10 +189,10 @@ pub fn pair(first: u64, second: u64) -> [u8; 16] {
 }
 
 /// The numbers of [`pair`].
-pub fn unpair(key: &[u8]) -> Option<(u64, u64)> {
+pub(crate) fn unpair(key: &[u8]) -> Option<(u64, u64)> {
     let (first, second) = key.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*first), u64::from_be_bytes(second.try_into().ok()?)))
 }
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

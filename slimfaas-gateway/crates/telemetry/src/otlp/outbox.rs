@@ -13,7 +13,7 @@ pub(super) const BATCH: usize = 512;
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A bounded list that costs its writers a lock and no system call, except twice for each batch.
-pub struct Outbox<T> {
+pub(crate) struct Outbox<T> {
     items: Mutex<Vec<T>>,
     items_max: usize,
     /// There is a first item.
@@ -23,12 +23,12 @@ pub struct Outbox<T> {
 }
 
 impl<T> Outbox<T> {
-    pub const fn new(items_max: usize) -> Self {
+    pub(crate) const fn new(items_max: usize) -> Self {
         Self { items: Mutex::new(Vec::new()), items_max, begun: Notify::const_new(), filled: Notify::const_new() }
     }
 
     /// Returns the item if there is no room.
-    pub fn push(&self, item: T) -> Result<(), T> {
+    pub(crate) fn push(&self, item: T) -> Result<(), T> {
         let length = {
             let mut items = self.items.lock();
             if items.len() >= self.items_max {
@@ -45,7 +45,7 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    pub fn take(&self) -> Vec<T> {
+    pub(crate) fn take(&self) -> Vec<T> {
         // With room for the next batch, so that writers seldom grow it under the lock.
         std::mem::replace(&mut *self.items.lock(), Vec::with_capacity(BATCH))
     }

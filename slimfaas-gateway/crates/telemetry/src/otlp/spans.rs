@@ -41,7 +41,7 @@ pub(super) fn build(ended: &Ended, spans: &mut SpanBatch) {
 }
 
 /// The number of spans that `build` makes.
-pub fn count(ended: &Ended) -> u64 {
+pub(crate) fn count(ended: &Ended) -> u64 {
     let Ended::Request(EndedRequest { trace, .. }) = ended else { return 1 };
     let wake = trace.cold_start.as_ref().map_or(0, |(_, receipt)| 1 + parts(receipt).count());
     let attempts = trace.first_attempt.iter().chain(&trace.further_attempts);

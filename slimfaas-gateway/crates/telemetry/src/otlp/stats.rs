@@ -4,16 +4,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Kinds of telemetry. Their items are spans, data points and log records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Signal {
+pub(crate) enum Signal {
     Traces,
     Metrics,
     Logs,
 }
 
 impl Signal {
-    pub const ALL: [Self; 3] = [Self::Traces, Self::Metrics, Self::Logs];
+    pub(crate) const ALL: [Self; 3] = [Self::Traces, Self::Metrics, Self::Logs];
 
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Traces => "traces",
             Self::Metrics => "metrics",
@@ -23,7 +23,7 @@ impl Signal {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DropReason {
+pub(crate) enum DropReason {
     /// More was recorded than the exporter can encode.
     Overload,
     /// The collector was away for so long that the oldest items had to go.
@@ -33,9 +33,9 @@ pub enum DropReason {
 }
 
 impl DropReason {
-    pub const ALL: [Self; 3] = [Self::Overload, Self::Unreachable, Self::Rejected];
+    pub(crate) const ALL: [Self; 3] = [Self::Overload, Self::Unreachable, Self::Rejected];
 
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Overload => "overload",
             Self::Unreachable => "unreachable",
@@ -52,19 +52,19 @@ pub struct ExportStats {
 }
 
 impl ExportStats {
-    pub fn count_exported(&self, signal: Signal, items: u64) {
+    pub(crate) fn count_exported(&self, signal: Signal, items: u64) {
         self.exported[signal as usize].fetch_add(items, Ordering::Relaxed);
     }
 
-    pub fn count_dropped(&self, signal: Signal, reason: DropReason, items: u64) {
+    pub(crate) fn count_dropped(&self, signal: Signal, reason: DropReason, items: u64) {
         self.dropped[signal as usize][reason as usize].fetch_add(items, Ordering::Relaxed);
     }
 
-    pub fn exported(&self, signal: Signal) -> u64 {
+    pub(crate) fn exported(&self, signal: Signal) -> u64 {
         self.exported[signal as usize].load(Ordering::Relaxed)
     }
 
-    pub fn dropped(&self, signal: Signal, reason: DropReason) -> u64 {
+    pub(crate) fn dropped(&self, signal: Signal, reason: DropReason) -> u64 {
         self.dropped[signal as usize][reason as usize].load(Ordering::Relaxed)
     }
 }

@@ -69,7 +69,7 @@ impl RunEnd {
 
 impl JobCommand {
     /// The approximate size of its encoded form.
-    pub fn size_hint(&self) -> usize {
+    pub(crate) fn size_hint(&self) -> usize {
         match self {
             Self::Run(run) | Self::Fire { run: Some(run), .. } => run.spec.len() + 256,
             Self::Schedule { spec, .. } => spec.len() + 256,

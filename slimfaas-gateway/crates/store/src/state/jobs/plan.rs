@@ -18,7 +18,7 @@ const META_KEY: &[u8] = b"jobs";
 
 /// A schedule whose last instant is further in the future than this was created or fired by a wrong clock, and is reset. A
 /// smaller difference is left alone: the schedule pauses until then, which is better than firing twice.
-pub const AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl JobRegistry {
     }
 
     /// `now_ms`: the time of the log entry.
-    pub fn apply(&mut self, command: JobCommand, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    pub(crate) fn apply(&mut self, command: JobCommand, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let before = self.generation;
         let reply = match command {
             JobCommand::Run(run) => self.run(run, now_ms, tables)?,
@@ -149,7 +149,7 @@ impl JobRegistry {
 
     /// Resets schedules that were created or have fired while the log's time was wrong, from `since_ms` until now. They
     /// continue from `now_ms`.
-    pub fn correct_schedules(&mut self, now_ms: u64, since_ms: u64, tables: &mut impl Tables) -> Result<()> {
+    pub(crate) fn correct_schedules(&mut self, now_ms: u64, since_ms: u64, tables: &mut impl Tables) -> Result<()> {
         let is_wrong =
             |last_ms: u64| last_ms > now_ms.saturating_add(AHEAD_MAX_MS) || last_ms > since_ms && last_ms < now_ms;
         let wrong = self.schedules.iter().filter(|(_, schedule)| is_wrong(schedule.last_ms));

@@ -205,12 +205,12 @@ pub struct Assignment {
 
 impl Command {
     /// Whether it stores what a client asks for.
-    pub fn is_new_call(&self) -> bool {
+    pub(crate) fn is_new_call(&self) -> bool {
         matches!(self, Self::Enqueue(_) | Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. }))
     }
 
     /// The approximate size of its encoded form.
-    pub fn size_hint(&self) -> usize {
+    pub(crate) fn size_hint(&self) -> usize {
         match self {
             Self::Enqueue(enqueue) => enqueue.request.len() + 160,
             Self::Job(command) => command.size_hint() + 1,

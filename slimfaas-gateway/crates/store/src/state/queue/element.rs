@@ -5,10 +5,10 @@ use slimfaas_model::codec::{Reader, Result, Writer, fixed, record, tagged};
 use slimfaas_model::request::BodyFile;
 
 /// Attempts kept in an element's history, the latest. The default policy makes four.
-pub const ATTEMPTS_KEPT: usize = 32;
+pub(crate) const ATTEMPTS_KEPT: usize = 32;
 
 /// Longer error texts are truncated.
-pub const ERROR_BYTES_MAX: usize = 256;
+pub(crate) const ERROR_BYTES_MAX: usize = 256;
 
 /// Retry delays, and retry statuses, of a policy. Further ones are ignored.
 pub const RETRIES_MAX: usize = 64;
@@ -156,7 +156,7 @@ record! {
 }
 
 impl QueuedRequest {
-    pub fn remember(&mut self, attempt: AttemptRecord) {
+    pub(crate) fn remember(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
         }

@@ -49,7 +49,7 @@ impl FunctionQueue {
     }
 
     /// The function has only totals, which may be reset.
-    pub fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         self.pending() == 0 && self.dead == 0 && self.slots == 0 && !self.paused
     }
 

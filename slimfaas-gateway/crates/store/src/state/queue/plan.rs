@@ -23,10 +23,10 @@ use crate::state::queue::function::FunctionQueue;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
-pub const DUE_MAX: u32 = 1000;
+pub(crate) const DUE_MAX: u32 = 1000;
 
 /// The approximate size of an element's rows, without its request.
-pub const ELEMENT_OVERHEAD_BYTES: u64 = 256;
+pub(crate) const ELEMENT_OVERHEAD_BYTES: u64 = 256;
 
 const META_KEY: &[u8] = b"queue";
 
@@ -90,11 +90,11 @@ impl Queue {
         self.meta.clock_ms = self.meta.clock_ms.max(now_ms);
     }
 
-    pub fn clock_ms(&self) -> u64 {
+    pub(crate) fn clock_ms(&self) -> u64 {
         self.meta.clock_ms
     }
 
-    pub fn apply<T: Tables>(
+    pub(crate) fn apply<T: Tables>(
         &mut self,
         command: Command,
         tables: &mut T,
@@ -137,7 +137,7 @@ impl Queue {
 
     /// Removes empty functions, and writes the changes in memory. To be called at the end of each log entry, so that all
     /// nodes remove a function at the same entry.
-    pub fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
+    pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.ended.clear();
         for number in std::mem::take(&mut self.changed_functions) {
             let key = number.to_be_bytes();
@@ -181,11 +181,11 @@ impl Queue {
     }
 
     /// The number that stands for a function in keys.
-    pub fn number_of(&self, id: &FunctionId) -> Option<u64> {
+    pub(crate) fn number_of(&self, id: &FunctionId) -> Option<u64> {
         self.numbers.get(id).copied()
     }
 
-    pub fn function_by_number(&self, number: u64) -> Option<&FunctionQueue> {
+    pub(crate) fn function_by_number(&self, number: u64) -> Option<&FunctionQueue> {
         self.functions.get(&number)
     }
 
@@ -348,7 +348,7 @@ impl Queue {
 }
 
 /// The time of the earliest timer.
-pub fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
+pub(crate) fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
     let Some((key, _)) = tables.first(StateTable::Timers, &[])? else { return Ok(None) };
     first_number(StateTable::Timers, &key).map(Some)
 }
@@ -375,7 +375,7 @@ pub fn element(tables: &impl TableReader, id: RequestId) -> Result<Option<Queued
 }
 
 /// The first element from `from` on, by id, whose body is a file.
-pub fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
+pub(crate) fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
     let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
     let id = index::id_in(StateTable::Bodies, &key, &key)?;
     Ok(Some((id, decode(StateTable::Bodies, &key, value)?)))

@@ -4,13 +4,13 @@ use crate::state::queue::element::{AttemptEnd, Policy};
 
 /// Delay before an element that a peer returned unsent is assigned again, so that a function that loses its replicas does
 /// not cause a busy loop.
-pub const RETURNED_DELAY_MS: u64 = 100;
+pub(crate) const RETURNED_DELAY_MS: u64 = 100;
 
 /// Attempts of an element that are lost with their peer and do not count as tries. An element may be what crashes peers.
-pub const LOSSES_FREE: u32 = 5;
+pub(crate) const LOSSES_FREE: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextAction {
+pub(crate) enum NextAction {
     /// The element is done.
     Done,
     /// The function responded with 202: wait for its callback.
@@ -24,7 +24,7 @@ pub enum NextAction {
 }
 
 /// `tries` and `losses` include the attempt that ended. `losses`: attempts that were lost with their peer.
-pub fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
+pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
     match end {
         AttemptEnd::Status(202) => NextAction::AwaitCallback,
         AttemptEnd::Status(status) if policy.retry_statuses.contains(status) => retry(policy, tries),
@@ -43,7 +43,7 @@ pub fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> Nex
 }
 
 /// Whether no retry follows the try with this number (counted from 1).
-pub fn is_last(policy: &Policy, try_number: u32) -> bool {
+pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
     delay(policy, try_number).is_none()
 }
 

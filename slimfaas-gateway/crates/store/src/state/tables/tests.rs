@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Result, Row, StateTable, TableReader, Tables};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemoryTables {
+pub(crate) struct MemoryTables {
     rows: BTreeMap<(StateTable, Vec<u8>), Bytes>,
     /// The log, by index.
     pub entries: BTreeMap<u64, Bytes>,
@@ -15,11 +15,11 @@ pub struct MemoryTables {
 
 impl MemoryTables {
     /// All rows in order.
-    pub fn rows(&self) -> impl Iterator<Item = (StateTable, &[u8], &Bytes)> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = (StateTable, &[u8], &Bytes)> {
         self.rows.iter().map(|((table, key), value)| (*table, &**key, value))
     }
 
-    pub fn count(&self, table: StateTable) -> usize {
+    pub(crate) fn count(&self, table: StateTable) -> usize {
         self.rows().filter(|(of, ..)| *of == table).count()
     }
 }

@@ -21,7 +21,7 @@ record! {
 
 impl Queue {
     /// Whether the process is registered.
-    pub fn is_up(&self, run: PeerRun) -> bool {
+    pub(crate) fn is_up(&self, run: PeerRun) -> bool {
         self.peers.get(&run.node).is_some_and(|peer| peer.incarnation == run.incarnation)
     }
 

@@ -19,7 +19,7 @@ pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
     if pod != NO_POD
         && let Some(arrival) = classify(packet, pod)
     {
-        // The agent freezes a pod, and then looks at the counters once more. So they change before this program reads
+        // The agent freezes a pod, and then reads the counters once more. So they change before this program reads
         // whether the pod is frozen.
         count(pod, arrival);
         report(pod);
@@ -35,7 +35,7 @@ const NO_POD: u64 = 0;
 #[inline(always)]
 fn freezable(packet: *mut __sk_buff) -> u64 {
     for level in 0..CGROUP_LEVELS {
-        // SAFETY: the context's own; the helper takes any number.
+        // SAFETY: the context pointer is valid; the helper takes any number.
         let cgroup = unsafe { bpf_skb_ancestor_cgroup_id(packet, level) };
         if cgroup == 0 {
             break;
@@ -47,7 +47,7 @@ fn freezable(packet: *mut __sk_buff) -> u64 {
     NO_POD
 }
 
-/// `None`: nothing that the pod has to react to.
+/// Classifies a packet. Returns `None` if the pod need not react to it.
 #[inline(always)]
 fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     // Datagrams, and what the guard could not read either.
@@ -57,8 +57,14 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let socket = unsafe { (*packet).__bindgen_anon_2.sk };
     if policy::opens_connection(segment.flags) {
+        if socket.is_null() {
+            return None;
+        }
+        // Read before the long tag check: older verifiers cannot prune states that hold a socket pointer.
+        // SAFETY: not null, and the kernel allows this field to be read.
+        let port = unsafe { (*socket).src_port } as u16;
         let check = guard::check(packet, segment);
-        if socket.is_null() || !guard::allows(pod, socket, check) {
+        if !guard::allows(pod, port, check) {
             return None;
         }
         let arrival = policy::arrival_of_connection(check);
@@ -83,7 +89,7 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
 #[inline(always)]
 fn count(pod: u64, arrival: Arrival) {
     let Some(arrivals) = maps::ARRIVALS.get_ptr_mut(pod) else { return };
-    // SAFETY: the value belongs to this processor.
+    // SAFETY: the value belongs to this CPU.
     unsafe {
         match arrival {
             Arrival::Call => (*arrivals).calls += 1,
@@ -96,13 +102,13 @@ fn count(pod: u64, arrival: Arrival) {
 #[inline(always)]
 fn report(cgroup: u64) {
     let Some(frozen) = maps::FROZEN.get_ptr_mut(cgroup) else { return };
-    // SAFETY: map elements stay writable while the program runs. Two processors may both report the pod.
+    // SAFETY: map elements stay writable while the program runs. Two CPUs may both report the pod.
     unsafe {
         if *frozen == 0 {
             return;
         }
         *frozen = 0;
     }
-    // Fails if the buffer is full; the agent also looks at the counters.
+    // Fails if the buffer is full; the agent also reads the counters.
     let _unreported = maps::THAWS.output(cgroup, 0);
 }

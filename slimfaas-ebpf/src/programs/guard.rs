@@ -59,9 +59,7 @@ fn decide(check: TagCheck, guard: GuardEntry) -> GuardOutcome {
 
 /// Whether the guard lets a SYN with this tag through to a pod.
 #[inline(always)]
-pub(super) fn allows(pod: u64, socket: *mut bpf_sock, check: TagCheck) -> bool {
-    // SAFETY: the caller has checked that it is not null, and the kernel allows this field to be read.
-    let port = unsafe { (*socket).src_port } as u16;
+pub(super) fn allows(pod: u64, port: u16, check: TagCheck) -> bool {
     let key = GuardKey { cgroup: pod, port, reserved_a: 0, reserved_b: 0 };
     // SAFETY: words of four bytes; the agent replaces the whole element.
     unsafe { maps::GUARDS.get(key) }.is_none_or(|guard| decide(check, *guard).allows())
@@ -81,7 +79,7 @@ fn conclude(context: &SkBuffContext, port: u16, outcome: GuardOutcome) -> i32 {
 #[inline(always)]
 fn guard_of(packet: *mut __sk_buff, port: u16) -> Option<GuardEntry> {
     for level in 0..CGROUP_LEVELS {
-        // SAFETY: the context's own; the helper takes any number.
+        // SAFETY: the context pointer is valid; the helper takes any number.
         let cgroup = unsafe { bpf_skb_ancestor_cgroup_id(packet, level) };
         if cgroup == 0 {
             break;
@@ -98,7 +96,7 @@ fn guard_of(packet: *mut __sk_buff, port: u16) -> Option<GuardEntry> {
 #[inline(always)]
 pub(super) fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
     let mut bytes = [0; N];
-    // SAFETY: the context's own, and as many bytes as are named.
+    // SAFETY: the context pointer is valid, and the buffer has the given length.
     let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, bytes.as_mut_ptr().cast(), N as u32) };
     if result == 0 { Some(bytes) } else { None }
 }
@@ -107,7 +105,21 @@ pub(super) fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u
 pub(super) fn read(packet: *mut __sk_buff) -> Option<Segment> {
     let byte = |at| load::<1>(packet, at).map(|[byte]| byte);
     let word = |at| load::<4>(packet, at).map(u32::from_be_bytes);
-    read_segment(byte, word)
+    let segment = read_segment(byte, word)?;
+    let scratch = maps::SCRATCH.get_ptr_mut(0)?;
+    let options_at = forget(scratch, segment.options_at as usize) as u32;
+    let options_len = forget(scratch, segment.options_len as usize) as u32;
+    Some(Segment { options_at, options_len, ..segment })
+}
+
+/// Returns `number` without the bounds that the verifier knows for it, so that paths that differ only in them merge.
+#[inline(always)]
+fn forget(scratch: *mut u64, number: usize) -> usize {
+    // SAFETY: the value of `SCRATCH` belongs to this CPU; nothing else writes it while this runs.
+    unsafe {
+        ptr::write_volatile(scratch, number as u64);
+        ptr::read_volatile(scratch) as usize
+    }
 }
 
 #[inline(always)]
@@ -117,20 +129,14 @@ pub(super) fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
     else {
         return TagCheck::Untagged;
     };
-    let forget = |number: usize| {
-        // SAFETY: the value belongs to this processor; nothing else writes it while this runs.
-        unsafe {
-            ptr::write_volatile(scratch, number as u64);
-            ptr::read_volatile(scratch) as usize
-        }
-    };
-    let (at, len) = (forget(segment.options_at as usize) as u32, forget(segment.options_len as usize) as u32);
+    let forget = |number| forget(scratch, number);
+    let (at, len) = (segment.options_at, segment.options_len);
     let found = if len == 0 || len > OPTIONS_LEN_MAX as u32 {
         TagOption::Nothing
     } else {
-        // SAFETY: the context's own, and the value of the map has as many bytes.
+        // SAFETY: the context pointer is valid, and the value of the map has as many bytes.
         let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, options.cast(), plainly_some(len)) };
-        // SAFETY: the value belongs to this processor; nothing else writes it while this runs.
+        // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
         if result == 0 { tag::find(unsafe { &*options }, len as usize, forget) } else { TagOption::Nothing }
     };
     tag::verify(found, segment.sequence, keys)

@@ -14,9 +14,9 @@ pub const OPTION_KIND: u8 = 254;
 pub const OPTION_LEN: usize = 16;
 /// The experiment's identifier (RFC 6994); big endian on the wire.
 pub const OPTION_EXID: u16 = 0x5FA5;
-/// The longest options of a TCP header.
+/// Maximum length of the options of a TCP header, in bytes.
 pub const OPTIONS_LEN_MAX: usize = 40;
-/// The size of a buffer for them. It has room for an option at any offset, and for as many words as four bits can
+/// Size of the options buffer in bytes. It fits an option at any offset, and as many words as four bits can
 /// count, so the verifier need not know that an option past the header is never copied, and that a header has at most
 /// ten words.
 pub const OPTIONS_ROOM: usize = 64;
@@ -35,7 +35,7 @@ word! {
 }
 
 impl Identity {
-    /// Unknown; never in a tag.
+    /// An unknown identity, which never appears in a tag.
     pub const NONE: Self = Self(0);
     /// A process outside of all pods, such as the kubelet.
     pub const NODE: Self = Self(1);
@@ -61,31 +61,34 @@ impl IdentityFlags {
     pub const GATEWAY: Self = Self(1);
     /// A pod of the agent: may connect to the gateway's peer port.
     pub const AGENT: Self = Self(1 << 1);
-    /// Its calls do not count as internal.
+    /// A workload whose calls do not count as internal.
     pub const UNTRUSTED: Self = Self(1 << 2);
     /// Two workloads have this identity, so neither is trusted.
     pub const CONTESTED: Self = Self(1 << 3);
 
+    /// Returns whether all of `flags` are set.
     pub const fn has(self, flags: Self) -> bool {
         self.0 & flags.0 == flags.0
     }
 
+    /// Returns the union with `flags`.
     pub const fn with(self, flags: Self) -> Self {
         Self(self.0 | flags.0)
     }
 }
 
 word! {
-    /// Who may connect to a guarded port.
+    /// Restrictions on the callers of a guarded port.
     pub struct GuardFlags;
 }
 
 impl GuardFlags {
     /// The gateway's peer port: only gateways and agents from any namespace, not the node.
     pub const PEER_PORT: Self = Self(1);
-    /// Only gateways and the node, not the function's namespace.
+    /// Admits only gateways and the node, not the function's namespace.
     pub const GATEWAYS_ONLY: Self = Self(1 << 1);
 
+    /// Returns whether all of `flags` are set.
     pub const fn has(self, flags: Self) -> bool {
         self.0 & flags.0 == flags.0
     }
@@ -107,7 +110,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// `None`: no version of this contract has this number.
+    /// Decodes a verdict, or returns `None` for an unknown number.
     pub const fn from_u32(number: u32) -> Option<Self> {
         match number {
             0 => Some(Self::Untagged),
@@ -118,6 +121,7 @@ impl Verdict {
         }
     }
 
+    /// Encodes the verdict for a [`CallerReply`].
     pub const fn as_u32(self) -> u32 {
         self as u32
     }
@@ -126,17 +130,20 @@ impl Verdict {
 /// The keys during a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeySlot {
+    /// The key that signs new tags.
     Current,
-    /// Accepted before it becomes current.
+    /// The upcoming key, which is already accepted.
     Next,
-    /// Accepted after it was current.
+    /// The retired key, which is still accepted.
     Previous,
 }
 
 record! {
     /// A key of SipHash: a tag key or the identity salt. `Debug` does not print it.
     pub struct Key: 16 bytes {
+        /// Low 64 bits of the key.
         0 => k0: u64,
+        /// High 64 bits of the key.
         8 => k1: u64,
     }
 }
@@ -159,10 +166,13 @@ record! {
     /// The only value of the map of tag keys. `present` marks the valid keys, since a zeroed key is publicly known.
     #[derive(Debug)]
     pub struct TagKeys: 56 bytes {
+        /// The key that signs new tags.
         0 => current: Key,
+        /// The upcoming key, which is already accepted.
         16 => next: Key,
+        /// The retired key, which is still accepted.
         32 => previous: Key,
-        /// `HAS_CURRENT`, `HAS_NEXT` and `HAS_PREVIOUS`.
+        /// Bit set of `HAS_CURRENT`, `HAS_NEXT` and `HAS_PREVIOUS`.
         48 => present: u32,
         /// Changes with each rotation.
         52 => generation: u32,
@@ -170,8 +180,11 @@ record! {
 }
 
 impl TagKeys {
+    /// Bit of `present` that marks the current key as valid.
     pub const HAS_CURRENT: u32 = 1;
+    /// Bit of `present` that marks the next key as valid.
     pub const HAS_NEXT: u32 = 1 << 1;
+    /// Bit of `present` that marks the previous key as valid.
     pub const HAS_PREVIOUS: u32 = 1 << 2;
 
     /// The key of a slot, if it is set.
@@ -192,6 +205,7 @@ record! {
     /// open connections.
     #[derive(Debug)]
     pub struct SocketTag: 8 bytes {
+        /// Identity of the connecting process.
         0 => identity: Identity,
         /// `tag::TagCheck` as a number.
         4 => check: u32,
@@ -202,13 +216,13 @@ record! {
     /// The reply to [`SOCKOPT_CALLER`].
     #[derive(Debug)]
     pub struct CallerReply: 16 bytes {
-        /// From the tag; with `Forged`, the claimed one.
+        /// Identity in the tag; unverified if the verdict is `Forged`.
         0 => identity: Identity,
         /// A [`Verdict`]; unknown numbers mean an unknown caller.
         4 => verdict: u32,
-        /// Set only if the caller is `Known`.
+        /// Namespace of the caller; set only if it is `Known`.
         8 => namespace: NamespaceId,
-        /// Set only if the caller is `Known`.
+        /// Flags of the caller; set only if it is `Known`.
         12 => flags: IdentityFlags,
     }
 }
@@ -217,7 +231,9 @@ record! {
     /// Value of the map of known identities, whose key is an [`Identity`].
     #[derive(Debug)]
     pub struct IdentityEntry: 8 bytes {
+        /// Namespace of the workload.
         0 => namespace: NamespaceId,
+        /// Role and trust of the workload.
         4 => flags: IdentityFlags,
     }
 }
@@ -228,11 +244,11 @@ record! {
     pub struct GuardKey: 16 bytes {
         /// The inode number of the pod's cgroup v2 directory.
         0 => cgroup: u64,
-        /// Host byte order.
+        /// Listening port, in host byte order.
         8 => port: u16,
-        /// Always zero, since it is part of the key.
+        /// Padding, which must be zero since it is part of the key.
         10 => reserved_a: u16,
-        /// Always zero, since it is part of the key.
+        /// Padding, which must be zero since it is part of the key.
         12 => reserved_b: u32,
     }
 }
@@ -243,7 +259,9 @@ record! {
     pub struct GuardEntry: 12 bytes {
         /// The guarded function's workload.
         0 => function: Identity,
+        /// Namespace of the guarded function.
         4 => namespace: NamespaceId,
+        /// Restrictions on the port's callers.
         8 => flags: GuardFlags,
     }
 }
@@ -252,7 +270,9 @@ record! {
     /// Key of the set of callers that a private function excludes.
     #[derive(Debug, PartialOrd, Ord)]
     pub struct ExclusionKey: 8 bytes {
+        /// Workload of the private function.
         0 => function: Identity,
+        /// Workload that must not connect to the function.
         4 => caller: Identity,
     }
 }
@@ -261,20 +281,24 @@ record! {
     /// Key of the map of addresses that sent forged tags: 16 bytes in network order, IPv4 as `::ffff:a.b.c.d`.
     #[derive(Debug, PartialOrd, Ord)]
     pub struct SourceAddress: 16 bytes {
+        /// Bytes 0 to 3 of the address.
         0 => a: u32,
+        /// Bytes 4 to 7 of the address.
         4 => b: u32,
+        /// Bytes 8 to 11 of the address.
         8 => c: u32,
+        /// Bytes 12 to 15 of the address.
         12 => d: u32,
     }
 }
 
 impl SourceAddress {
-    /// From the address field of an IPv4 header.
+    /// Converts the address field of an IPv4 header.
     pub const fn from_ipv4(word: u32) -> Self {
         Self { a: 0, b: 0, c: 0xFFFF_u32.to_be(), d: word }
     }
 
-    /// From the address field of an IPv6 header.
+    /// Converts the address field of an IPv6 header.
     pub const fn from_ipv6([a, b, c, d]: [u32; 4]) -> Self {
         Self { a, b, c, d }
     }
@@ -297,6 +321,7 @@ record! {
     /// Key of the map of connections from the node's own processes.
     #[derive(Debug)]
     pub struct VisitKey: 20 bytes {
+        /// Source address of the connection.
         0 => source: SourceAddress,
         /// The first word of the TCP header: source and destination port.
         16 => ports: u32,
@@ -318,7 +343,7 @@ pub enum Counter {
 }
 
 impl Counter {
-    /// In the order of the map.
+    /// All counters, in map order.
     pub const ALL: [Self; 4] = [Self::TagWritten, Self::TagRefused, Self::TagVerified, Self::TagForged];
 }
 
@@ -327,11 +352,17 @@ pub const MAPS_VERSION: u32 = 1;
 
 /// The names of the programs in the object file.
 pub mod program_names {
+    /// Stores the identity of a process that connects over IPv4.
     pub const CONNECT4: &str = "tag_connect4";
+    /// Stores the identity of a process that connects over IPv6.
     pub const CONNECT6: &str = "tag_connect6";
+    /// Tags outgoing SYNs and verifies the tags of accepted connections.
     pub const SOCK_OPS: &str = "tag_sock_ops";
+    /// Answers the gateway's query for the caller of a connection.
     pub const GETSOCKOPT: &str = "answer_caller";
+    /// Drops unauthorized SYNs to guarded ports.
     pub const GUARD: &str = "guard_ingress";
+    /// Counts packets to pods that may be frozen.
     pub const ARRIVALS: &str = "count_arrivals";
 }
 
@@ -361,19 +392,19 @@ pub mod map_names {
     pub const THAWS: &str = "THAWS";
 }
 
-/// Cgroups with an identity: the pods of a node, and some at other levels.
+/// Maximum number of cgroups with an identity: the pods of a node, and some at other levels.
 pub const CGROUPS_MAX: u32 = 8192;
-/// Known workloads: all of a large cluster.
+/// Maximum number of known workloads in the cluster.
 pub const KNOWN_MAX: u32 = 65_536;
-/// Guarded ports of the pods on a node.
+/// Maximum number of guarded ports on a node.
 pub const GUARDS_MAX: u32 = 16_384;
-/// Pairs of a function on a node and an excluded caller.
+/// Maximum number of pairs of a function and an excluded caller on a node.
 pub const EXCLUSIONS_MAX: u32 = 65_536;
-/// Remembered addresses that sent forged tags.
+/// Maximum number of tracked addresses that sent forged tags.
 pub const FORGERS_MAX: u32 = 1024;
-/// Pods of a node that may be frozen.
+/// Maximum number of freezable pods on a node.
 pub const FREEZABLE_MAX: u32 = 1024;
-/// Remembered connections from the node's own processes, over all pods that may be frozen.
+/// Maximum number of tracked connections from the node's own processes to freezable pods.
 pub const VISITS_MAX: u32 = 8192;
 /// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the counters.
 pub const THAWS_BYTES: u32 = 4096;

@@ -16,10 +16,10 @@ pub const fn opens_connection(tcp_flags: u8) -> bool {
     tcp_flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN
 }
 
-/// What a packet to a pod means for the question whether the pod may be frozen.
+/// Classification of a packet to a pod, which decides whether the pod may be frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// Somebody connects.
+    /// A caller opens a connection.
     Call,
     /// One of the node's own processes connects or sends.
     Visit,
@@ -27,7 +27,7 @@ pub enum Arrival {
     Data,
 }
 
-/// A SYN that the guard lets through.
+/// Classifies a SYN that the guard allows.
 #[inline(always)]
 pub const fn arrival_of_connection(check: TagCheck) -> Arrival {
     match check {
@@ -45,13 +45,13 @@ pub const fn identity_to_look_up(check: TagCheck) -> Option<Identity> {
     }
 }
 
-/// `entry` is the caller's entry in the map of known workloads.
+/// Classifies a caller by its tag and its `entry` in the map of known workloads.
 #[inline(always)]
 pub const fn decide_verdict(check: TagCheck, entry: Option<IdentityEntry>) -> Verdict {
     match check {
         TagCheck::Untagged => Verdict::Untagged,
         TagCheck::Forged(_) => Verdict::Forged,
-        TagCheck::Valid(_) => match believed(check, entry) {
+        TagCheck::Valid(_) => match trusted_entry(check, entry) {
             Some(_) => Verdict::Known,
             None => Verdict::Foreign,
         },
@@ -66,7 +66,7 @@ pub const fn answer_caller(check: TagCheck, entry: Option<IdentityEntry>) -> Cal
         TagCheck::Valid(identity) | TagCheck::Forged(identity) => identity,
     };
     let verdict = decide_verdict(check, entry).as_u32();
-    match believed(check, entry) {
+    match trusted_entry(check, entry) {
         Some(entry) => CallerReply { identity, verdict, namespace: entry.namespace, flags: entry.flags },
         None => CallerReply { identity, verdict, namespace: NamespaceId::NONE, flags: IdentityFlags(0) },
     }
@@ -74,7 +74,7 @@ pub const fn answer_caller(check: TagCheck, entry: Option<IdentityEntry>) -> Cal
 
 /// The entry, if the tag is valid and the identity is unique.
 #[inline(always)]
-const fn believed(check: TagCheck, entry: Option<IdentityEntry>) -> Option<IdentityEntry> {
+const fn trusted_entry(check: TagCheck, entry: Option<IdentityEntry>) -> Option<IdentityEntry> {
     match (identity_to_look_up(check), entry) {
         (Some(_), Some(entry)) if !entry.flags.has(IdentityFlags::CONTESTED) => Some(entry),
         _ => None,
@@ -86,35 +86,38 @@ const fn same_namespace(a: NamespaceId, b: NamespaceId) -> bool {
     a.0 != NamespaceId::NONE.0 && a.0 == b.0
 }
 
-/// Why a connection to a guarded port was allowed or dropped. The number is the index of its counter.
+/// Reason for allowing or dropping a connection to a guarded port. The number is the index of its counter.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GuardOutcome {
-    /// From a gateway.
+    /// The caller is a gateway.
     Gateway = 0,
-    /// From the agent, to the gateway's peer port.
+    /// An agent connects to the gateway's peer port.
     Agent = 1,
-    /// From a workload of the function's namespace.
+    /// The caller is a workload in the function's namespace.
     Neighbour = 2,
-    /// From a process outside of all pods: the kubelet's probes.
+    /// The caller is a process outside of all pods, such as the kubelet.
     Node = 3,
+    /// The SYN has no tag.
     Untagged = 4,
+    /// The tag is malformed or has an invalid MAC.
     Forged = 5,
     /// A valid tag of an unknown or contested workload.
     Foreign = 6,
+    /// The caller is a workload in another namespace.
     OtherNamespace = 7,
-    /// From the function's namespace, but untrusted.
+    /// The caller is in the function's namespace, but untrusted.
     Untrusted = 8,
     /// The function excludes this workload.
     Excluded = 9,
-    /// To the peer port, neither from a gateway nor from an agent.
+    /// The caller of the peer port is neither a gateway nor an agent.
     NotAPeer = 10,
-    /// To a port for gateways only, from another known workload.
+    /// The port admits only gateways, and the caller is another known workload.
     NotAGateway = 11,
 }
 
 impl GuardOutcome {
-    /// In the order of the counters.
+    /// All outcomes, in the order of their counters.
     pub const ALL: [Self; 12] = [
         Self::Gateway,
         Self::Agent,
@@ -130,7 +133,7 @@ impl GuardOutcome {
         Self::NotAGateway,
     ];
 
-    /// Otherwise the SYN is dropped.
+    /// Returns whether the SYN passes; otherwise it is dropped.
     #[inline(always)]
     pub const fn allows(self) -> bool {
         match self {
@@ -187,7 +190,7 @@ pub const fn decide_guard(
         TagCheck::Forged(_) => return GuardOutcome::Forged,
         TagCheck::Valid(identity) => identity,
     };
-    let entry = believed(check, entry);
+    let entry = trusted_entry(check, entry);
     if guard.flags.has(GuardFlags::PEER_PORT) {
         return decide_peer_port(entry);
     }
@@ -220,5 +223,4 @@ const fn decide_peer_port(entry: Option<IdentityEntry>) -> GuardOutcome {
 }
 
 #[cfg(test)]
-#[path = "policy_tests.rs"]
 mod tests;

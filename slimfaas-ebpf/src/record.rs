@@ -49,14 +49,14 @@ macro_rules! record {
 
         #[cfg(not(target_arch = "bpf"))]
         impl $name {
-            /// In native byte order, as the kernel reads them.
+            /// Encodes the record in native byte order, as the kernel reads it.
             pub fn to_bytes(self) -> [u8; $size] {
                 let mut bytes = [0; $size];
                 $crate::record::RecordField::store(self, &mut bytes);
                 bytes
             }
 
-            /// In native byte order, as the kernel writes them. Every bit pattern is valid.
+            /// Decodes a record in native byte order. Every bit pattern is valid.
             pub fn from_bytes(bytes: &[u8; $size]) -> Self {
                 $crate::record::RecordField::load(bytes)
             }

@@ -3,7 +3,7 @@
 
 const TCP: u8 = 6;
 const IPV4_HEADER: u32 = 20;
-/// Without options.
+/// Length of a TCP header without options, in bytes.
 const TCP_HEADER: u32 = 20;
 const IPV6_HEADER: u32 = 40;
 /// The extension headers that may precede TCP, each once: hop-by-hop options, routing, fragment, authentication, and
@@ -13,11 +13,13 @@ const IPV6_EXTENSIONS_MAX: usize = 6;
 /// The parts of a TCP header that the guard needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
+    /// Sequence number, in host byte order.
     pub sequence: u32,
+    /// TCP control bits, such as SYN and ACK.
     pub flags: u8,
     /// The offset of the options in the packet.
     pub options_at: u32,
-    /// At most 40 bytes.
+    /// Length of the options in bytes, at most 40.
     pub options_len: u32,
 }
 

@@ -3,7 +3,7 @@
 
 use crate::contract::Key;
 
-/// Accepts the input in pieces of any size.
+/// A streaming hasher that accepts its input in pieces of any size.
 #[derive(Clone, Copy)]
 pub struct SipHasher {
     v0: u64,
@@ -16,6 +16,7 @@ pub struct SipHasher {
 }
 
 impl SipHasher {
+    /// Creates a keyed hasher with empty input.
     #[inline(always)]
     pub const fn new(key: Key) -> Self {
         Self {
@@ -28,6 +29,7 @@ impl SipHasher {
         }
     }
 
+    /// Appends `bytes` to the input.
     #[inline(always)]
     pub fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
@@ -40,6 +42,7 @@ impl SipHasher {
         }
     }
 
+    /// Returns the hash of all input.
     #[inline(always)]
     pub fn finish(mut self) -> u64 {
         // The highest byte of the last word is the low byte of the length; the tail has at most seven bytes.
@@ -161,7 +164,7 @@ mod tests {
         0x7245_06eb_4c32_8a95,
     ];
 
-    fn key_of_the_vectors() -> Key {
+    fn reference_key() -> Key {
         Key::from_secret(core::array::from_fn(|i| i as u8))
     }
 
@@ -175,18 +178,18 @@ mod tests {
     fn matches_the_published_vectors() {
         let input: [u8; 64] = core::array::from_fn(|i| i as u8);
         for (length, expected) in VECTORS.into_iter().enumerate() {
-            assert_eq!(siphash(key_of_the_vectors(), &input[..length]), expected.swap_bytes(), "length {length}");
+            assert_eq!(siphash(reference_key(), &input[..length]), expected.swap_bytes(), "length {length}");
         }
     }
 
     #[test]
     fn word_equals_its_eight_bytes() {
         let word = u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7]);
-        assert_eq!(siphash_word(key_of_the_vectors(), word), VECTORS[8].swap_bytes());
+        assert_eq!(siphash_word(reference_key(), word), VECTORS[8].swap_bytes());
     }
 
     /// The standard library's deprecated hasher is SipHash-2-4.
-    #[expect(deprecated, reason = "it is here to be compared with")]
+    #[expect(deprecated, reason = "used only as a reference implementation")]
     fn siphash_of_std(key: Key, bytes: &[u8]) -> u64 {
         use core::hash::Hasher;
 
@@ -203,8 +206,8 @@ mod tests {
         }
 
         #[test]
-        fn pieces_do_not_matter(bytes in prop::collection::vec(any::<u8>(), 0..80), cut in 0..80_usize) {
-            let key = key_of_the_vectors();
+        fn chunking_does_not_change_the_hash(bytes in prop::collection::vec(any::<u8>(), 0..80), cut in 0..80_usize) {
+            let key = reference_key();
             let (first, second) = bytes.split_at(cut.min(bytes.len()));
             let mut hasher = SipHasher::new(key);
             hasher.write(first);

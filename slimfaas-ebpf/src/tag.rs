@@ -1,6 +1,6 @@
-//! The tag in a SYN: an identity, and the proof that a node of this cluster put it into this SYN.
+//! The tag in a SYN: an identity, and a MAC that shows that a node of this cluster put it into this SYN.
 //!
-//! The proof covers the identity and the initial sequence number, but not the addresses, which NAT changes. An
+//! The MAC covers the identity and the initial sequence number, but not the addresses, which NAT changes. An
 //! attacker who can read a tag in transit can replay it with the same sequence number until its key is rotated.
 
 use crate::contract::{
@@ -15,16 +15,20 @@ const EXID: [u8; 2] = OPTION_EXID.to_be_bytes();
 /// The content of the option, not yet verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tag {
+    /// Identity that the sender claims.
     pub identity: Identity,
+    /// Message authentication code over the identity and the initial sequence number.
     pub mac: u64,
 }
 
 impl Tag {
+    /// Creates the tag for a SYN with the initial sequence number `isn`.
     #[inline(always)]
     pub fn sign(identity: Identity, isn: u32, key: Key) -> Self {
         Self { identity, mac: mac(identity, isn, key) }
     }
 
+    /// Encodes the tag as a TCP option, in network byte order.
     #[inline(always)]
     pub const fn encode(self) -> [u8; OPTION_LEN] {
         let [i0, i1, i2, i3] = self.identity.0.to_be_bytes();
@@ -32,7 +36,7 @@ impl Tag {
         [OPTION_KIND, OPTION_LEN as u8, EXID[0], EXID[1], i0, i1, i2, i3, m0, m1, m2, m3, m4, m5, m6, m7]
     }
 
-    /// `None`: another option, or a wrong length.
+    /// Decodes a TCP option. Returns `None` for another option or a wrong length.
     #[inline(always)]
     pub const fn decode(option: &[u8; OPTION_LEN]) -> Option<Self> {
         let [kind, length, e0, e1, i0, i1, i2, i3, m0, m1, m2, m3, m4, m5, m6, m7] = *option;
@@ -57,9 +61,11 @@ pub fn mac(identity: Identity, isn: u32, key: Key) -> u64 {
 /// The result of searching the options of a SYN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TagOption {
+    /// The SYN has no tag option.
     Nothing,
     /// The tag's option with a wrong length.
     Malformed,
+    /// The bytes of the tag option, not yet verified.
     Option([u8; OPTION_LEN]),
 }
 
@@ -113,10 +119,11 @@ fn copy_option(options: &[u8; OPTIONS_ROOM], at: usize, end: usize, size: usize)
 /// The result of checking the tag of a SYN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TagCheck {
+    /// The SYN has no tag.
     Untagged,
-    /// Made for this SYN with one of the cluster's keys.
+    /// The tag was signed for this SYN with one of the cluster's keys.
     Valid(Identity),
-    /// With the claimed identity.
+    /// The tag is invalid; the identity is only claimed.
     Forged(Identity),
 }
 
@@ -188,5 +195,4 @@ pub fn option_for(identity: Identity, isn: u32, keys: &TagKeys) -> Option<[u8; O
 }
 
 #[cfg(test)]
-#[path = "tag_tests.rs"]
 mod tests;

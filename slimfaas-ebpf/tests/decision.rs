@@ -1,5 +1,5 @@
-//! Compares the complete decision about a packet to a guarded port with a simple model, for a million packets of
-//! attackers and ordinary clients. The functions under test are those that the eBPF programs call.
+//! Compares the guard's decision with a simple model, for a million malicious and ordinary packets. The functions
+//! under test are those that the eBPF programs call.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,13 @@ use slimfaas_ebpf::siphash::SipHasher;
 use slimfaas_ebpf::tag::{Tag, TagCheck, TagOption, find, verify};
 
 const CASES: u32 = 1_000_000;
-/// Printed on failure.
+/// Seed of the generator, printed on failure.
 const SEED: u64 = 0x5FA5_2026;
 
-/// xorshift64*: the same sequence everywhere.
-struct Random(u64);
+/// An xorshift64* generator, which yields the same sequence on every platform.
+struct Rng(u64);
 
-impl Random {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -40,34 +40,34 @@ impl Random {
     }
 }
 
-/// The contents of the maps.
-struct World {
+/// The contents of the eBPF maps.
+struct Maps {
     known: BTreeMap<Identity, IdentityEntry>,
     exclusions: BTreeSet<ExclusionKey>,
     guard: GuardEntry,
     keys: TagKeys,
 }
 
-fn world(random: &mut Random) -> World {
-    let identity = |random: &mut Random| Identity(random.below(6) as u32);
-    let entry = |random: &mut Random| IdentityEntry {
-        namespace: NamespaceId(random.below(3) as u32),
-        flags: IdentityFlags(if random.one_in(2) { 0 } else { random.below(16) as u32 }),
+fn maps(rng: &mut Rng) -> Maps {
+    let identity = |rng: &mut Rng| Identity(rng.below(6) as u32);
+    let entry = |rng: &mut Rng| IdentityEntry {
+        namespace: NamespaceId(rng.below(3) as u32),
+        flags: IdentityFlags(if rng.one_in(2) { 0 } else { rng.below(16) as u32 }),
     };
-    let function = identity(random);
-    World {
-        known: (0..random.below(6)).map(|_| (identity(random), entry(random))).collect(),
-        exclusions: (0..random.below(3)).map(|_| ExclusionKey { function, caller: identity(random) }).collect(),
+    let function = identity(rng);
+    Maps {
+        known: (0..rng.below(6)).map(|_| (identity(rng), entry(rng))).collect(),
+        exclusions: (0..rng.below(3)).map(|_| ExclusionKey { function, caller: identity(rng) }).collect(),
         guard: GuardEntry {
             function,
-            namespace: NamespaceId(random.below(3) as u32),
-            flags: GuardFlags(if random.one_in(3) { random.below(4) as u32 } else { 0 }),
+            namespace: NamespaceId(rng.below(3) as u32),
+            flags: GuardFlags(if rng.one_in(3) { rng.below(4) as u32 } else { 0 }),
         },
         keys: TagKeys {
             current: key(0),
             next: key(1),
             previous: key(2),
-            present: (random.below(8) | random.below(8)) as u32,
+            present: (rng.below(8) | rng.below(8)) as u32,
             generation: 0,
         },
     }
@@ -77,25 +77,25 @@ fn key(number: u64) -> Key {
     Key { k0: number, k1: !number }
 }
 
-/// Ordinary options, valid and forged tags, and random bytes.
-fn options(random: &mut Random, sequence: u32) -> Vec<u8> {
+/// Generates TCP options: ordinary ones, valid and forged tags, and random bytes.
+fn options(rng: &mut Rng, sequence: u32) -> Vec<u8> {
     let mut options = Vec::new();
-    for _ in 0..random.below(5) {
-        match random.below(8) {
+    for _ in 0..rng.below(5) {
+        match rng.below(8) {
             0 => options.push(1),
             1 => options.extend([2, 4, 5, 180]),
             2 => options.extend([4, 2]),
             3..=5 => {
-                let isn = if random.one_in(8) { sequence ^ 1 } else { sequence };
-                let tag = Tag::sign(Identity(random.below(6) as u32), isn, key(random.below(4)));
+                let isn = if rng.one_in(8) { sequence ^ 1 } else { sequence };
+                let tag = Tag::sign(Identity(rng.below(6) as u32), isn, key(rng.below(4)));
                 let mut option = tag.encode();
-                if random.one_in(6) {
-                    option[random.below(16) as usize] ^= 1 << random.below(8);
+                if rng.one_in(6) {
+                    option[rng.below(16) as usize] ^= 1 << rng.below(8);
                 }
                 options.extend(option);
             }
-            6 => options.extend([254, random.below(20) as u8, 0x5F, 0xA5]),
-            _ => (0..random.below(6)).for_each(|_| options.push(random.byte())),
+            6 => options.extend([254, rng.below(20) as u8, 0x5F, 0xA5]),
+            _ => (0..rng.below(6)).for_each(|_| options.push(rng.byte())),
         }
     }
     options.truncate(40);
@@ -105,21 +105,21 @@ fn options(random: &mut Random, sequence: u32) -> Vec<u8> {
     options
 }
 
-fn packet(random: &mut Random) -> Vec<u8> {
+fn packet(rng: &mut Rng) -> Vec<u8> {
     let mut packet = Vec::new();
-    if random.one_in(2) {
-        let words = if random.one_in(4) { 5 + random.below(11) } else { 5 } as usize;
+    if rng.one_in(2) {
+        let words = if rng.one_in(4) { 5 + rng.below(11) } else { 5 } as usize;
         packet.resize(words * 4, 0);
         packet[0] = 0x40 | words as u8;
-        packet[9] = if random.one_in(10) { 17 } else { 6 };
+        packet[9] = if rng.one_in(10) { 17 } else { 6 };
     } else {
         packet.resize(40, 0);
         packet[0] = 0x60;
         let mut kind_at = 6;
-        let extensions = if random.one_in(3) { random.below(8) } else { 0 };
+        let extensions = if rng.one_in(3) { rng.below(8) } else { 0 };
         for _ in 0..extensions {
-            packet[kind_at] = [0, 43, 44, 51, 60, 59][random.below(6) as usize];
-            let (kind, at, units) = (packet[kind_at], packet.len(), random.below(3) as usize);
+            packet[kind_at] = [0, 43, 44, 51, 60, 59][rng.below(6) as usize];
+            let (kind, at, units) = (packet[kind_at], packet.len(), rng.below(3) as usize);
             let len = match kind {
                 44 => 8,
                 51 => (units + 2) * 4,
@@ -129,29 +129,29 @@ fn packet(random: &mut Random) -> Vec<u8> {
             packet[at + 1] = units as u8;
             kind_at = at;
         }
-        packet[kind_at] = if random.one_in(10) { 17 } else { 6 };
+        packet[kind_at] = if rng.one_in(10) { 17 } else { 6 };
     }
-    let sequence = random.next() as u32;
-    let options = options(random, sequence);
+    let sequence = rng.next() as u32;
+    let options = options(rng, sequence);
     let at = packet.len();
     packet.resize(at + 20, 0);
     packet[at + 4..at + 8].copy_from_slice(&sequence.to_be_bytes());
     packet[at + 12] = ((5 + options.len() / 4) as u8) << 4;
-    packet[at + 13] = if random.one_in(5) { random.byte() } else { 2 };
+    packet[at + 13] = if rng.one_in(5) { rng.byte() } else { 2 };
     packet.extend(options);
-    match random.below(20) {
-        0 => packet.truncate(random.below(packet.len() as u64 + 1) as usize),
+    match rng.below(20) {
+        0 => packet.truncate(rng.below(packet.len() as u64 + 1) as usize),
         1 => {
-            let at = random.below(packet.len() as u64) as usize;
-            packet[at] = random.byte();
+            let at = rng.below(packet.len() as u64) as usize;
+            packet[at] = rng.byte();
         }
         _ => {}
     }
     packet
 }
 
-/// Does the same as the guard program.
-fn programs_pass(packet: &[u8], world: &World) -> bool {
+/// Returns whether the packet passes, using the same steps as the eBPF guard program.
+fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
     let byte = |at: u32| packet.get(at as usize).copied();
     let word = |at: u32| {
         let bytes = packet.get(at as usize..at as usize + 4)?;
@@ -170,34 +170,34 @@ fn programs_pass(packet: &[u8], world: &World) -> bool {
         }
         _ => TagOption::Nothing,
     };
-    let check = verify(found, segment.sequence, &world.keys);
-    let entry = identity_to_look_up(check).and_then(|identity| world.known.get(&identity)).copied();
+    let check = verify(found, segment.sequence, &maps.keys);
+    let entry = identity_to_look_up(check).and_then(|identity| maps.known.get(&identity)).copied();
     let excluded =
-        identity_to_look_up(check).is_some_and(|caller| world.exclusions.contains(&exclusion_key(world.guard, caller)));
-    decide_guard(check, entry, world.guard, excluded).allows()
+        identity_to_look_up(check).is_some_and(|caller| maps.exclusions.contains(&exclusion_key(maps.guard, caller)));
+    decide_guard(check, entry, maps.guard, excluded).allows()
 }
 
-/// The model, written from the documentation.
-fn model_passes(packet: &[u8], world: &World) -> bool {
+/// Returns whether the packet passes according to the documentation.
+fn model_passes(packet: &[u8], maps: &Maps) -> bool {
     let Some(tcp) = model_tcp(packet) else { return false };
     if tcp[13] & 0b1_0110 != 0b10 {
         return true;
     }
     let header = tcp.get(20..usize::from(tcp[12] >> 4) * 4).unwrap_or_default();
     let sequence: [u8; 4] = tcp[4..8].try_into().expect("four bytes");
-    let Some(identity) = model_identity(header, sequence, &world.keys) else { return false };
-    let flags = world.guard.flags.0;
-    let workload = world.known.get(&identity).filter(|entry| identity.0 > 1 && entry.flags.0 & 8 == 0);
+    let Some(identity) = model_identity(header, sequence, &maps.keys) else { return false };
+    let flags = maps.guard.flags.0;
+    let workload = maps.known.get(&identity).filter(|entry| identity.0 > 1 && entry.flags.0 & 8 == 0);
     let has = |bit: u32| workload.is_some_and(|entry| entry.flags.0 & bit != 0);
     if flags & 1 != 0 {
         return has(1) || has(2);
     }
-    let excluded = world.exclusions.iter().any(|key| key.function == world.guard.function && key.caller == identity);
-    let same = workload.is_some_and(|entry| entry.namespace.0 != 0 && entry.namespace == world.guard.namespace);
+    let excluded = maps.exclusions.iter().any(|key| key.function == maps.guard.function && key.caller == identity);
+    let same = workload.is_some_and(|entry| entry.namespace.0 != 0 && entry.namespace == maps.guard.namespace);
     identity.0 == 1 || has(1) || (flags & 2 == 0 && same && !has(4) && !excluded)
 }
 
-/// The TCP header and what follows it.
+/// Returns the TCP header and payload.
 fn model_tcp(packet: &[u8]) -> Option<&[u8]> {
     let (mut kind, mut rest) = match packet.first()? >> 4 {
         4 => (*packet.get(9)?, packet.get(usize::from(packet[0] & 15).max(5) * 4..)?),
@@ -226,7 +226,7 @@ fn model_tcp(packet: &[u8]) -> Option<&[u8]> {
     (kind == 6 && rest.len() >= 14 && rest[12] >> 4 >= 5).then_some(rest)
 }
 
-/// The identity in the first tag, if it is valid.
+/// Returns the identity in the first tag, if that tag is valid.
 fn model_identity(mut options: &[u8], sequence: [u8; 4], keys: &TagKeys) -> Option<Identity> {
     loop {
         match *options {
@@ -241,9 +241,9 @@ fn model_identity(mut options: &[u8], sequence: [u8; 4], keys: &TagKeys) -> Opti
                     hasher.finish().to_be_bytes() == option[8..]
                 };
                 let all = [(1, keys.current), (2, keys.next), (4, keys.previous)];
-                let true_tag = all.into_iter().any(|(bit, key)| keys.present & bit != 0 && signed(key));
+                let is_valid = all.into_iter().any(|(bit, key)| keys.present & bit != 0 && signed(key));
                 let identity = Identity(u32::from_be_bytes(option[4..8].try_into().expect("four bytes")));
-                return (true_tag && identity.0 != 0).then_some(identity);
+                return (is_valid && identity.0 != 0).then_some(identity);
             }
             [_, len, ..] if len >= 2 => options = options.get(usize::from(len)..)?,
             _ => return None,
@@ -253,14 +253,14 @@ fn model_identity(mut options: &[u8], sequence: [u8; 4], keys: &TagKeys) -> Opti
 
 #[test]
 fn decides_like_the_model() {
-    let mut random = Random(SEED);
+    let mut rng = Rng(SEED);
     let (mut passed, mut opened) = (0, 0);
-    let mut state = world(&mut random);
+    let mut state = maps(&mut rng);
     for case in 0..CASES {
         if case % 16 == 0 {
-            state = world(&mut random);
+            state = maps(&mut rng);
         }
-        let packet = packet(&mut random);
+        let packet = packet(&mut rng);
         let expected = model_passes(&packet, &state);
         assert_eq!(programs_pass(&packet, &state), expected, "seed {SEED:#x} case {case}: {packet:02x?}");
         passed += u32::from(expected);

@@ -32,22 +32,22 @@ const NAMESPACE: &str = "default";
 
 const CHANGES: u32 = 100;
 
-/// Longer than the spacing of any worker's passes, so that each change is handled by itself.
-const BETWEEN_CHANGES: Duration = Duration::from_millis(20);
+/// Interval between changes, long enough that no worker handles two in one pass.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(20);
 
 const COLD_STARTS: usize = 100;
 
-const USED: usize = 100;
+const ACTIVE_FUNCTIONS: usize = 100;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Accepts every scaling; pods never start.
-struct Scripted {
+/// A fake cluster that accepts every scale request but never starts pods.
+struct FakeCluster {
     table: Arc<Table>,
     scaled: mpsc::UnboundedSender<()>,
 }
 
-impl Cluster for Scripted {
+impl Cluster for FakeCluster {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, std::result::Result<(), ScaleError>> {
         let closed = self.scaled.send(()).is_err();
         assert!(!closed, "the benchmark waits for scalings");
@@ -60,13 +60,13 @@ impl Cluster for Scripted {
     }
 }
 
-struct Quiet;
+struct Noop;
 
-impl ScaleObserver for Quiet {
+impl ScaleObserver for Noop {
     fn decided(&self, _function: &FunctionId, _from: u32, _to: u32, _reason: &Reason) {}
 }
 
-impl Wake for Quiet {
+impl Wake for Noop {
     fn called(&self, _function: &Function, _at: Tick) {}
 
     fn wake(&self, _function: &Function, _at: Tick) {}
@@ -118,7 +118,7 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     let options =
         bodies::BodiesOptions { name, dir: dir.join("bodies"), reserve: 0, store: store.clone(), client: None, peers };
     let bodies = Bodies::open(options)?.0;
-    let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Quiet), Vec::new(), Arc::default());
+    let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Noop), Vec::new(), Arc::default());
     tokio::spawn(async move {
         // The triggers must live as long as the worker.
         let ((_leaving, leaving), (_end, end)) = (drain::channel(), drain::channel());
@@ -127,18 +127,18 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     Ok(())
 }
 
-/// CPU time that this thread has used.
+/// Returns the CPU time used by this thread.
 fn cpu_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(Duration::from_nanos(stat.split(' ').next().ok_or("no schedstat")?.parse()?))
 }
 
-/// CPU time of this thread for each call of `change`.
+/// Returns this thread's mean CPU time per call of `change`.
 async fn cpu_per(mut change: impl FnMut(u32)) -> Result<Duration> {
     let began = cpu_time()?;
     for number in 0..CHANGES {
         change(number);
-        tokio::time::sleep(BETWEEN_CHANGES).await;
+        tokio::time::sleep(CHANGE_INTERVAL).await;
     }
     Ok((cpu_time()? - began) / CHANGES)
 }
@@ -147,9 +147,9 @@ async fn measure(functions: usize) -> Result<()> {
     let table = Table::new(NAMESPACE);
     table.update((0..functions).map(|number| report(&name(number), 0, &Arc::default())).collect(), &[]);
     let (scaled, mut scalings) = mpsc::unbounded_channel();
-    let cluster = Arc::new(Scripted { table: Arc::clone(&table), scaled });
+    let cluster = Arc::new(FakeCluster { table: Arc::clone(&table), scaled });
     let wake = WakeHandle::default();
-    let scaler = Scaler::new(Arc::clone(&table), cluster, Arc::new(Quiet), Authority::sole(), wake.clone(), false);
+    let scaler = Scaler::new(Arc::clone(&table), cluster, Arc::new(Noop), Authority::sole(), wake.clone(), false);
     tokio::spawn(scaler.run(std::future::pending()));
     let dir = tempfile::tempdir()?;
     spawn_queue_worker(dir.path(), &table).await?;
@@ -166,15 +166,15 @@ async fn measure(functions: usize) -> Result<()> {
     for number in 0..COLD_STARTS {
         let function = Arc::clone(table.view().route(&name(number)).ok_or("the function is in the table")?);
         let began = clock::now();
-        wake.note_call_and_wake(&function, Tick::of(began));
+        wake.wake(&function, Tick::of(began));
         scalings.recv().await.ok_or("the scaler has ended")?;
         decisions.push(clock::now().duration_since(began));
-        tokio::time::sleep(BETWEEN_CHANGES).await;
+        tokio::time::sleep(CHANGE_INTERVAL).await;
     }
     decisions.sort();
 
     let view = table.view();
-    for function in (0..USED).filter_map(|number| view.route(&name(number))) {
+    for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
         function.live.statuses.count(200);
         function.live.durations.record(Duration::from_millis(3));
         function.live.cold_starts.record(Duration::from_millis(300));

@@ -1,4 +1,4 @@
-// What can be done to functions and their queues. Nothing is shown as done before the gateway says so.
+// Actions on functions and their queues. An action is shown as done only once the gateway confirms it.
 
 import { button } from "./dom.js";
 import { plural } from "./format.js";
@@ -15,7 +15,7 @@ export function pauseButton(context, one, pause = "Pause", resume = "Resume") {
   return button(text, act, { "aria-label": `${text.split(" ")[0]} queue of ${one.Name}` });
 }
 
-/** Delivers the dead letter `id` again, or all of them. */
+/** Returns a button that replays the dead letter `id`, or all of them. */
 export const replayButton = (context, one, id) => button(id ? "Replay" : "Replay all", () =>
   context.act("POST", `async-functions/${routeName(one)}/dead-letters/${id ? `${id}/` : ""}replay`));
 

@@ -7,9 +7,9 @@ import { bodySample, control, resolve, schemaTree } from "./schema.js";
 import { section, table } from "./table.js";
 
 const METHODS = ["get", "post", "put", "patch", "delete", "head", "options", "trace"];
-/** With more operations, only those of one function are shown. */
+/** Operation count above which only one function is expanded. */
 const ROWS = 200;
-/** Characters of a response. */
+/** Maximum number of response characters shown. */
 const SHOWN = 100_000;
 
 export function render(main, context) {
@@ -57,7 +57,7 @@ function operationsOf(api) {
   }));
 }
 
-/** The document names functions of the gateway's own namespace without it. */
+/** Finds a function by name; the document omits the gateway's own namespace. */
 const functionOf = (context, name) =>
   [...context.state.Functions.values()].find((one) => one.Name === name || `${one.Name}.${one.Namespace}` === name);
 
@@ -88,7 +88,7 @@ function showOperation(context, api, one) {
     make("p.sub", method(one), make("code", one.path)),
     one.description && make("p.prose", one.description),
     isAsleep && make("p.muted", { key: "asleep" }, `${one.name} is asleep. A request wakes it.`),
-    // Built once, so that an update never replaces what somebody has entered.
+    // Built once, so that updates never overwrite user input.
     lazy("form", [context.isAdministrator], () => form(context, api, one)),
     lazy("schemas", [], () => make("div", schemas(api, one))));
 }
@@ -125,8 +125,8 @@ function form(context, api, one) {
   const copy = () => navigator.clipboard.writeText(asCurl(one, compose()))
     .then(() => context.notify("Copied."), () => context.notify("The browser does not allow it."));
   const node = make("form.call", { onsubmit: (event) => event.preventDefault() },
-    fields.map(({ name, in: place, required, description, input }) => [
-      make("label", { for: input.id }, name, make("small", required ? `${place}, required` : place)), input,
+    fields.map(({ name, in: position, required, description, input }) => [
+      make("label", { for: input.id }, name, make("small", required ? `${position}, required` : position)), input,
       description && make("p.muted", description)]).flat(),
     body && [make("label", { for: "body" }, "Body", make("small", type)), body],
     make("div.actions", context.isAdministrator && button("Send", send, { class: "button primary" }), button("Copy as curl", copy)),
@@ -140,12 +140,12 @@ function composeRequest(one, fields, type, text) {
   const headers = {};
   const isMultipart = type?.startsWith("multipart/");
   const parts = isMultipart ? new FormData() : new URLSearchParams();
-  for (const { name, in: place, input, schema, explode } of fields) {
+  for (const { name, in: position, input, schema, explode } of fields) {
     const { value } = input;
-    if (place === "path") path = path.replace(`{${name}}`, encodeURIComponent(value));
+    if (position === "path") path = path.replace(`{${name}}`, encodeURIComponent(value));
     else if (value === "") continue;
-    else if (place === "header") headers[name] = value;
-    else if (place === "form") for (const item of input.files ?? [value]) parts.append(name, item);
+    else if (position === "header") headers[name] = value;
+    else if (position === "form") for (const item of input.files ?? [value]) parts.append(name, item);
     else for (const item of schema?.type === "array" && explode !== false ? value.split(",") : [value]) query.append(name, item);
   }
   const body = text || ([...parts].length > 0 && parts) || undefined;
@@ -157,7 +157,7 @@ function composeRequest(one, fields, type, text) {
 const quoted = (value) => `'${String(value).replaceAll("'", "'\\''")}'`;
 
 function asCurl(one, { path, headers, body }) {
-  // This page has another port than the gateway: that of `slimfaas local up`, or of its Service.
+  // The dashboard has its own port, so assume the gateway's default address.
   const isLocal = ["localhost", "127.0.0.1"].includes(location.hostname);
   const part = ([name, value]) => `--form ${quoted(`${name}=${value instanceof File ? `@${value.name}` : value}`)}`;
   const data = body instanceof FormData ? [...body].map(part) : body ? [`--data ${quoted(body)}`] : [];
@@ -168,7 +168,7 @@ function asCurl(one, { path, headers, body }) {
 async function call(context, one, { path, headers: { Authorization, ...headers }, body }) {
   const begin = performance.now();
   try {
-    // `Authorization` has the token of this page: the gateway removes it, and passes this one on.
+    // `Authorization` carries the dashboard token; the gateway replaces it with this header.
     if (Authorization) headers["SlimFaas-Authorization"] = Authorization;
     const options = { method: one.method, headers, body, isCall: true, signal: context.panelSignal };
     const response = await context.request(path.slice(1), options);
@@ -181,7 +181,7 @@ async function call(context, one, { path, headers: { Authorization, ...headers }
   }
 }
 
-/** The beginning of a response, indented if it is JSON. */
+/** Reads the start of a response, and indents it if it is JSON. */
 async function read(response) {
   const type = response.headers.get("content-type") ?? "";
   if (type && !/json|text|xml|yaml|javascript|urlencoded/.test(type)) {

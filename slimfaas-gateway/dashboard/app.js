@@ -1,20 +1,20 @@
-// The frame of all pages: address, bar, search, panel, dialogs, and the connection to the gateway.
+// The application shell: routing, navigation bar, search, panel, dialogs, and the connection to the gateway.
 //
 // A page is a module with `render(main, context)`. It is called when the page opens, fills `main`, and returns a function
-// that is called after each change of the state or the address, and at least once a second. The context has
+// that is called after each change of the state or the URL, and at least once a second. The context has
 //
 //   state                    see `apply` in stream.js
-//   path, query              the rest of the address: ["default", "catalog"] and `URLSearchParams`
-//   href(path, query), go(path, query)     the address of a page, such as ["functions", "default", "catalog"]; opens it
+//   path, query              the rest of the URL: ["default", "catalog"] and `URLSearchParams`
+//   href(path, query), go(path, query)     build or open the URL of a page, such as ["functions", "default", "catalog"]
 //   isAdministrator          whether the token allows actions, logs and the contents of requests
 //   request(path, options)   `fetch` with the token; fails with the gateway's reason
 //   load(path, version)      `{ value, error }` of a JSON document; loaded again when `version`, which may be a function of
 //                            the value, differs from the last one
-//   act(method, path, body)  a request that changes something; shows why it has failed, and resolves to whether it has not
-//   notify(text)             shows a message for some seconds
+//   act(method, path, body)  sends a mutating request; resolves to the response, or shows the error and yields false
+//   notify(text)             shows a toast for a few seconds
 //   ask(title, content, action, isDangerous)   a dialog; resolves to its `FormData`, or null
 //   panel(options, ...children)            shows details beside the page until an update does not call it; `options` are
-//                            `id`, `title`, `symbol`, `back` (address without the panel) and `isWide`
+//                            `id`, `title`, `symbol`, `back` (URL without the panel) and `isWide`
 //   signal, panelSignal      aborted when the page, or the panel with this `id`, closes
 
 import { make, patch, symbol } from "./dom.js";
@@ -23,7 +23,7 @@ import { SignInRequired, request } from "./request.js";
 import { signInForm } from "./sign-in.js";
 import { follow } from "./stream.js";
 
-/** Each is a module of this name. */
+/** Page titles, keyed by module name. */
 const PAGES = {
   functions: "Functions", traffic: "Traffic", queues: "Queues", jobs: "Jobs", gateways: "Gateways", api: "API",
 };
@@ -32,8 +32,8 @@ const NOTICE = 6000;
 const ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 const [main, panel, dialog, search] = ["main", "panel", "dialog", "search"].map((id) => document.getElementById(id));
-let page = null;          // its name
-let update = () => {};    // its function for changes
+let page = null;          // name of the current page
+let update = () => {};    // its update callback
 let pageEnd = new AbortController();
 let panelEnd = new AbortController();
 let documents = new Map();
@@ -121,7 +121,7 @@ const context = {
       make("a.icon", { id: "close", href: back, "aria-label": "Close" }, symbol("close"))), children);
     if (isNew) {
       panel.scrollTop = 0;
-      // Where the panel covers the page, the keyboard must not stay behind it.
+      // Move the focus into the panel when it covers the page.
       if (getComputedStyle(panel).position === "fixed") panel.focus({ preventScroll: true });
     }
   },
@@ -133,7 +133,7 @@ function endPanel() {
   delete panel.dataset.id;
 }
 
-/** Shows the present state and address. */
+/** Renders the current state and URL. */
 function refresh() {
   clearTimeout(refreshing);
   refreshing = setTimeout(refresh, REFRESH);
@@ -177,7 +177,7 @@ async function navigate() {
   refresh();
 }
 
-/** `lostAt` and `reason` are set while there is no connection. */
+/** Renders the navigation bar. `lostAt` and `reason` are set while disconnected. */
 function showBar(lostAt, reason) {
   if (!context.state && !lostAt) return;
   const { Functions, Gateways, Summary } = context.state ?? {};
@@ -205,7 +205,7 @@ function showSignIn() {
   document.getElementById("token").focus();
 }
 
-/** A request or run is opened by its id, functions are filtered by their names. */
+/** Opens a request or run by its ID, or filters functions by name. */
 function find(isEntered) {
   const text = search.value.trim();
   if (!context.state) return;
@@ -218,7 +218,7 @@ function find(isEntered) {
   else query.delete("q");
   const first = isEntered && text && page === "functions" && main.querySelector("tr.row a");
   if (first) location.hash = first.hash;
-  // Typing makes no history.
+  // Typing adds no browser history entries.
   else if (text || page === "functions") location.replace(context.href(["functions"], query));
 }
 

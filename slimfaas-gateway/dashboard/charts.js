@@ -12,7 +12,7 @@ const STATES = {
 /** Height of a bar: it grows with the logarithm of the number of replicas. */
 const tall = (replicas) => Math.min(HEIGHT - 2, 8 + 4.6 * Math.log2(replicas));
 
-/** The time that charts show, in seconds: ten minutes until more is known of some function. */
+/** Returns the chart range in seconds: ten minutes, or an hour if any history is longer. */
 export function timeOf(functions) {
   const known = (one) => (one.Steps[0]?.[0] ?? 0) + (Date.now() - one.receivedAt) / 1000;
   return functions.some((one) => known(one) > SHORT) ? HOUR : SHORT;
@@ -28,15 +28,15 @@ export function sleepChart({ Steps: steps, receivedAt }, time) {
   const edges = { ready: "", wanted: "", failed: "" };
   const seconds = { none: 0, ready: 0, wanted: 0, failed: 0 };
   const bar = (kind, x, width, replicas) => {
-    const place = `M${x.toFixed(1)} `, right = `h${width.toFixed(1)}`, left = `h${(-width).toFixed(1)}z`;
-    if (kind === "none") areas.none += `${place}${HEIGHT - 1}${right}v1${left}`;
+    const move = `M${x.toFixed(1)} `, right = `h${width.toFixed(1)}`, left = `h${(-width).toFixed(1)}z`;
+    if (kind === "none") areas.none += `${move}${HEIGHT - 1}${right}v1${left}`;
     else {
       const height = tall(replicas).toFixed(1);
-      areas[kind] += `${place}${HEIGHT}v-${height}${right}v${height}z`;
-      edges[kind] += `${place}${(HEIGHT - height).toFixed(1)}${right}v2${left}`;
+      areas[kind] += `${move}${HEIGHT}v-${height}${right}v${height}z`;
+      edges[kind] += `${move}${(HEIGHT - height).toFixed(1)}${right}v2${left}`;
     }
   };
-  // The latest first. A start of some seconds must stay visible, so it may begin earlier than it did.
+  // Draw newest first. Short steps are widened to the left so that they stay visible.
   let [end, right] = [0, WIDTH];
   for (const [ago, requested, ready, isFailing] of steps.toReversed()) {
     const begin = Math.min(ago + passed, time);
@@ -55,7 +55,7 @@ export function sleepChart({ Steps: steps, receivedAt }, time) {
     paths("area", areas), paths("edge", edges));
 }
 
-/** What the parts of a cold start are called, and whose time they are. */
+/** Label and responsible component of each phase of a cold start. */
 const PARTS = {
   decision: ["Decision", "gateway"],
   scale: ["Scale request", "cluster"],
@@ -79,7 +79,7 @@ export function waterfall({ Milliseconds: total, Parts: parts }) {
   return make("table.waterfall", make("caption.hidden", `Parts of a cold start of ${duration(total)}`), make("tbody", rows));
 }
 
-/** A line of the last values, without axes. */
+/** Draws recent values as a line without axes. */
 export function sparkline(values) {
   const most = Math.max(...values, 1e-9);
   const step = 72 / Math.max(values.length - 1, 1);

@@ -1,4 +1,4 @@
-// One function: why it is in its state, what its last start waited for, its history, traffic and settings.
+// The details panel of a function: state, last cold start, history, traffic and settings.
 
 import { pauseButton, routeName, wakeButton } from "./actions.js";
 import { sleepChart, timeOf, waterfall } from "./charts.js";
@@ -8,10 +8,10 @@ import { logView } from "./logs.js";
 import { facts, plainTable, section } from "./table.js";
 
 const NEIGHBOURS = 8;
-/** Lines of a log that were written before it was opened. */
+/** Number of past lines loaded when a log is opened. */
 const LINES = 1000;
 
-/** `view` is "logs", or undefined for everything else. `back` is the address without the panel. */
+/** Shows the panel. `view` is "logs" or undefined; `back` is the URL without the panel. */
 export function showDetails(context, one, view, back) {
   const self = ["functions", one.Namespace, one.Name];
   const icon = symbol(one.State, one.State, one.State);
@@ -106,7 +106,7 @@ function settings(one) {
   return facts([
     ["Replicas", `at least ${one.ReplicasMin}, ${one.ReplicasAtStart} at the start${most ? `, at most ${most}` : ""}`],
     ["Sleeps after", age(one.TimeoutSecondBeforeSetReplicasMin)],
-    ["Requests at once", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
+    ["Concurrency limit", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
     ["Depends on", one.DependsOn.join(", ")],
     ["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${one.Schedule.TimeZoneID}`],
     ["Events", one.SubscribeEvents.map((event) => event.Name).join(", ")],

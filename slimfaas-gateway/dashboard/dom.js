@@ -1,4 +1,4 @@
-// Makes nodes and updates them in place. Text never becomes markup.
+// Creates DOM nodes and updates them in place. Text is never parsed as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 const SVG_NAMES = new Set(["svg", "use", "g", "rect", "path", "circle", "text", "title"]);
@@ -6,7 +6,7 @@ const HANDLERS = ["onclick", "onsubmit", "oninput", "onchange", "ontoggle"];
 
 /**
  * Makes a node: `make("p.muted", "Nothing yet.")`, or `make("a.button", { href }, "Logs")`. Attributes that are null or
- * false are left out, `on…` are handlers, and `key` names the node for `patch`. `svg:a` is the link of SVG.
+ * false are omitted, `on…` are handlers, and `key` identifies the node for `patch`. `svg:a` is an SVG link.
  */
 export function make(name, ...content) {
   const { class: more, ...attributes } = content[0]?.constructor === Object ? content.shift() : {};
@@ -25,7 +25,7 @@ export function make(name, ...content) {
 
 const present = (children) => children.flat(2).filter((child) => child !== null && child !== undefined && child !== false);
 
-/** A child for `patch` itself, which builds it only if one of `inputs` has changed. */
+/** Returns a child that `patch` rebuilds only if one of `inputs` has changed. */
 export const lazy = (key, inputs, build) => ({ key, inputs, build });
 
 /**
@@ -41,14 +41,14 @@ export function patch(parent, ...children) {
     if (keys.has(old.key)) known.set(old.key, old);
     else old.remove();
   }
-  let place = parent.firstChild;
+  let cursor = parent.firstChild;
   for (const child of wanted) {
-    const isSimilar = place && place.key === undefined && child.key === undefined && place.nodeName === child.nodeName;
-    const old = child.key === undefined ? isSimilar && place : known.get(child.key);
-    if (!old) parent.insertBefore(built(child), place);
+    const isSimilar = cursor && cursor.key === undefined && child.key === undefined && cursor.nodeName === child.nodeName;
+    const old = child.key === undefined ? isSimilar && cursor : known.get(child.key);
+    if (!old) parent.insertBefore(built(child), cursor);
     else {
-      if (old === place) place = place.nextSibling;
-      else parent.insertBefore(old, place);
+      if (old === cursor) cursor = cursor.nextSibling;
+      else parent.insertBefore(old, cursor);
       if (!child.build) morph(old, child);
       else if (child.inputs.some((input, index) => input !== old.inputs?.[index])) {
         morph(old, child.build());
@@ -56,10 +56,10 @@ export function patch(parent, ...children) {
       }
     }
   }
-  while (place) {
-    const next = place.nextSibling;
-    place.remove();
-    place = next;
+  while (cursor) {
+    const next = cursor.nextSibling;
+    cursor.remove();
+    cursor = next;
   }
 }
 
@@ -70,11 +70,11 @@ function morph(old, next) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
-  // A button stays busy until what it says has changed.
+  // A button stays busy until its label changes.
   if (old.isBusy && old.textContent === next.textContent) return;
   old.isBusy = false;
   for (const { name } of [...old.attributes]) {
-    // What the user has opened stays open.
+    // Expanded `details` elements stay open.
     if (!next.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   }
   for (const { name, value } of next.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);

@@ -1,4 +1,4 @@
-// Numbers, sizes and times as people read them. Each has few digits, and its unit stays on the same line.
+// Formats numbers, sizes and times, with few digits and a non-breaking space before the unit.
 
 const figures = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
@@ -7,7 +7,7 @@ const NONE = "–";
 
 export const isKnown = (value) => value !== null && value !== undefined;
 export const number = (value) => (isKnown(value) ? figures.format(value >= 100 ? Math.round(value) : value) : NONE);
-/** A number of which zero says nothing. */
+/** Formats a number, with a dash for zero. */
 export const count = (value) => (value ? number(value) : NONE);
 export const rate = (value) => (value > 0 && value < 0.05 ? "< 0.1" : count(value));
 export const percent = (ratio) =>
@@ -29,18 +29,18 @@ export function duration(milliseconds) {
   if (seconds < 7200) return `${Math.round(seconds / 60)}\u00a0min`;
   return seconds < 172_800 ? `${Math.round(seconds / 3600)}\u00a0h` : `${Math.round(seconds / 86_400)}\u00a0days`;
 }
-/** An age in whole seconds. */
+/** Formats an age given in seconds. */
 export const age = (seconds) => (isKnown(seconds) ? duration(Math.max(1, Math.round(seconds)) * 1000).replace(".0", "") : NONE);
 
 export const ago = (seconds) => (!isKnown(seconds) ? NONE : seconds < 2 ? "now" : `${age(seconds)} ago`);
 
-/** A moment: the time of day, and the date unless it is today. */
+/** Formats a timestamp, omitting today's date. */
 export function time(when) {
   const date = new Date(when);
   const isToday = date.toDateString() === new Date().toDateString();
   return Number.isNaN(date.getTime()) ? NONE : (isToday ? clock : day).format(date);
 }
-/** Ticks of .NET, which count 100 ns since the year 1. */
+/** Converts .NET ticks (100 ns since the year 1) to Unix milliseconds. */
 export const fromTicks = (ticks) => (ticks > 0 ? ticks / 10_000 - 62_135_596_800_000 : null);
 
 /** Keeps numbers and their units on one line. */

@@ -7,10 +7,10 @@ import { lazy, make, patch, symbol } from "./dom.js";
 import { age, count, duration, isKnown, number, percent, plural, rate, tidy } from "./format.js";
 
 const STATES = { Attention: "Needs attention", Starting: "Starting", Awake: "Awake", Asleep: "Asleep" };
-/** Rows of a group at first, and more of them with each *Show more*. Every row may change each second. */
+/** Initial rows per group, and rows added by *Show more*. Every row may change each second. */
 const FIRST = 50;
 const PAGE = 200;
-/** The charts move on after this time: a sixtieth of their width is a minute. */
+/** Redraw interval of the charts, in milliseconds. */
 const CHART = 30_000;
 const COLUMNS = 9;
 
@@ -99,7 +99,7 @@ function row(context, one, href, isSelected, { hasNamespaces, time }) {
 }
 
 function summaryCells(sum) {
-  // A value and its unit differ in size.
+  // A value and its unit have different font sizes.
   const cell = (title, text, more, chart) => {
     const [value, ...unit] = text.split(/[\s\u00a0]/);
     return make("div", make("dt", title),

@@ -1,22 +1,22 @@
-// The gateways, and how far each has the replicated store.
+// The gateways and their replication progress.
 
 import { make, patch, symbol } from "./dom.js";
 import { age, isKnown, number, percent, plural } from "./format.js";
 import { table } from "./table.js";
 
-/** How a gateway identifies callers. */
+/** Labels for the sources of caller identity. */
 const CALLERS = { kernel: "kernel (node agent)", address: "pod address", process: "local process", none: "not identified" };
 const ROLES = { Leader: "leads", Follower: "follows" };
-/** Seconds; gateways exchange something every second. */
+/** Seconds without a heartbeat after which a peer counts as unreachable. */
 const SILENT = 5;
-/** Log entries; fewer are on their way. */
+/** Replication lag, in log entries, at which a gateway counts as behind. */
 const BEHIND = 1000;
 const DISK_FULL = 0.9;
 
 export function render(main, context) {
   const verdict = make("p.intro");
   const gateways = table("gateways", "Gateways",
-    [["Gateway"], ["Role"], ["Log", "num"], ["Disk", "num"], ["Callers known by"]]);
+    [["Gateway"], ["Role"], ["Log", "num"], ["Disk", "num"], ["Caller identity"]]);
   main.append(verdict, gateways.node);
 
   return () => {

@@ -11,7 +11,7 @@ const STATES = {
   ImagePullBackOff: "Attention",
 };
 const STARTED = ["Pending", "Running", "ImagePullBackOff"];
-/** Milliseconds between two looks at the runs of a job. */
+/** Poll interval for the runs of a job, in milliseconds. */
 const REFRESH = 2000;
 
 const route = (job) => encodeURIComponent(job.Name);
@@ -52,7 +52,7 @@ function showJob(context, job) {
   const { value: runs, error } = loadRuns(context, job);
   const { isAdministrator } = context;
   const newestFirst = [...runs ?? []].sort((a, b) => b.InQueueTimestamp - a.InQueueTimestamp);
-  // The others belong to the job's definition.
+  // Schedules from the job's definition cannot be deleted.
   const deletable = isAdministrator ? context.load(`job-schedules/${route(job)}`, job).value ?? [] : [];
   context.panel({ id: `job ${job.Name}`, title: job.Name, back: context.href(["jobs"]) },
     make("p.sub", `${job.Visibility.toLowerCase()} · up to ${job.NumberParallelJob} at once`,
@@ -102,7 +102,7 @@ function describe(run) {
   return `${run.Status}${lasts}${run.Reason ? `: ${run.Reason}` : ""}`;
 }
 
-/** Nothing for runs that have ended. */
+/** Returns the button that stops a run, unless the run has ended. */
 function stopButton(context, job, run) {
   const isQueued = run.Status === "Queued";
   if (!isQueued && !isStarted(run)) return null;

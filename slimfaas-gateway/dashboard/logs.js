@@ -1,10 +1,10 @@
-// The output of a replica or a run, as it is written.
+// Live log output of a replica or a run.
 
 import { lazy, make } from "./dom.js";
 
-/** Characters that are kept; older lines go first. */
+/** Maximum number of characters kept; the oldest are dropped. */
 const KEPT = 500_000;
-const ESCAPES = /\x1b\[[0-9;?]*[A-Za-z]/g;  // colours of terminals
+const ESCAPES = /\x1b\[[0-9;?]*[A-Za-z]/g;  // ANSI escape sequences
 
 /** A child of `context.panel`, whose `id` must contain `path`: the transfer ends with that panel. */
 export const logView = (context, path) => lazy(`log ${path}`, [], () => {

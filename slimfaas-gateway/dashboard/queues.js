@@ -1,16 +1,16 @@
-// Stored requests: how many wait for each function, those that have failed for good, and the way of one request.
+// Queued requests: the backlog of each function, dead letters, and the timeline of one request.
 
 import { deleteButton, pauseButton, replayButton, routeName } from "./actions.js";
 import { lazy, make, patch, symbol } from "./dom.js";
 import { age, bytes, count, duration, number, plural, time } from "./format.js";
 import { facts, plainTable, section, table } from "./table.js";
 
-/** Dead letters of the list that are shown with their method and path. */
+/** Number of dead letters listed with their method and path. */
 const DESCRIBED = 20;
 
 export function render(main, context) {
   const note = make("p.intro");
-  const queues = table("queues", "Stored requests of each function", [["Function"], ["Ready", "num"], ["Running", "num"],
+  const queues = table("queues", "Queued requests of each function", [["Function"], ["Ready", "num"], ["Running", "num"],
     ["Will be retried", "num extra"], ["Oldest", "num"], ["Dead letters", "num"], ["Size", "num extra"], ["", "act"]]);
   const empty = make("div.empty");
   main.append(note, queues.node, empty);
@@ -50,8 +50,8 @@ function showDeadLetters(context, one) {
   const { value, error } = context.load(`async-functions/${name}/dead-letters`, one);
   const letters = value?.DeadLetters ?? [];
   const { Dead: dead, Paused: isPaused } = one.Queue;
-  const verdict = dead ? `${plural(dead, "request")} failed for good.`
-    : isPaused ? "The queue is paused: requests are stored and not delivered." : "No request has failed for good.";
+  const verdict = dead ? `${plural(dead, "request")} failed permanently.`
+    : isPaused ? "The queue is paused: requests are stored and not delivered." : "No request has failed permanently.";
   const order = dead > letters.length ? `the oldest ${number(letters.length)}` : "oldest first";
   const icon = symbol(one.State, one.State, one.State);
   context.panel({ id: `queue ${name}`, title: one.Name, symbol: icon, back: context.href(["queues"]) },
@@ -77,7 +77,7 @@ function letterRow(context, one, letter, isDescribed) {
     isAdministrator && make("div.actions", replayButton(context, one, letter.Id), deleteButton(context, one, letter.Id)));
 }
 
-/** The request itself. It never changes, so it is loaded once. */
+/** Loads a dead letter's request, only once since it never changes. */
 const contentOf = (context, one, id) =>
   context.load(`async-functions/${routeName(one)}/dead-letters/${id}`, true).value?.Request;
 
@@ -93,14 +93,14 @@ const PHASES = {
   Running: ["Starting", "Is being processed."],
   Accepted: ["Starting", "The function has accepted it, and reports the result later."],
   Waiting: ["Starting", "The last attempt failed. Another one follows."],
-  Dead: ["Attention", "Failed for good."],
+  Dead: ["Attention", "Failed permanently."],
   Succeeded: ["Awake", "Done."],
-  Failed: ["Attention", "Failed for good."],
+  Failed: ["Attention", "Failed permanently."],
   Deleted: ["Asleep", "Deleted."],
 };
 const ENDED = ["Succeeded", "Failed", "Deleted"];
 
-/** The way of one request, found by its id alone. */
+/** Shows the timeline of the request with this id. */
 function showRequest(context, id) {
   const path = `async-functions/-/elements/${encodeURIComponent(id)}`;
   const second = Math.floor(Date.now() / 1000);
@@ -112,17 +112,17 @@ function showRequest(context, id) {
     make("p.sub", make("code", id)), make("p.verdict", verdict), !error && value && requestParts(context, id, value));
 }
 
-function requestParts(context, id, { Function: name, Namespace: namespace, ...element }) {
+function requestParts(context, id, { Function: name, Namespace: namespace, ...queued }) {
   const one = context.state.Functions.get(`${namespace}/${name}`);
-  const canChange = one && element.State === "Dead" && context.isAdministrator;
+  const canChange = one && queued.State === "Dead" && context.isAdministrator;
   const content = canChange && contentOf(context, one, id);
   const took = ({ StartedAt, EndedAt }) => duration(new Date(EndedAt) - new Date(StartedAt));
-  const attempts = element.Attempts.map((attempt, index) =>
+  const attempts = queued.Attempts.map((attempt, index) =>
     [index, time(attempt.StartedAt), [outcome(attempt), attempt.Error && make("small", attempt.Error)], took(attempt)]);
   return [
     one && make("div.actions", functionLink(context, one, one.Name),
       canChange && [replayButton(context, one, id), deleteButton(context, one, id)]),
-    facts([["Stored", time(element.EnqueuedAt)], ["Size", bytes(element.Bytes)], ["Attempts", count(element.Tries)]]),
+    facts([["Stored", time(queued.EnqueuedAt)], ["Size", bytes(queued.Bytes)], ["Attempts", count(queued.Tries)]]),
     section("attempts", "Attempts", "", attempts.length > 0 && plainTable("Attempts", attempts)),
     section("content", "Content", content && bytes(content.BodyBytes),
       content && make("pre.output", { tabindex: 0 }, asText(content))),

@@ -18,12 +18,12 @@ export const hasToken = () => sessionStorage.getItem(STORED) !== null;
 export class SignInRequired extends Error {}
 
 /**
- * `fetch` for paths of the gateway. Its error says why the gateway has refused. With `isCall`, the path is a function's,
- * and every response is returned.
+ * Sends a request to the gateway, and throws its reason on a rejection. With `isCall`, the path belongs to a
+ * function, and every response is returned.
  */
 export async function request(path, { isCall, ...options } = {}) {
   const token = sessionStorage.getItem(STORED);
-  // No page of another origin can send the first header.
+  // Cross-origin pages cannot send `SlimFaas-Dashboard`.
   const headers = { "SlimFaas-Dashboard": "1", ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
   const response = await fetch(path, { ...options, headers, cache: "no-store" });
   if (isCall) return response;

@@ -2,7 +2,7 @@
 
 import { make } from "./dom.js";
 
-/** Levels of an example: schemas may contain themselves. */
+/** Maximum depth of an example, since schemas may be recursive. */
 const DEPTH = 6;
 const EXAMPLES = {
   date: "2026-01-31", "date-time": "2026-01-31T12:00:00Z", uuid: "00000000-0000-4000-8000-000000000000", email: "ada@example.com",
@@ -23,10 +23,10 @@ export function resolve(api, value) {
   return value ?? {};
 }
 
-/** Nothing without a schema. */
+/** Renders a schema as a tree, if there is one. */
 export const schemaTree = (api, schema) => schema !== undefined && make("ul.schema", line(api, "", schema, false, true));
 
-/** One line of the tree. What is below it is made when it is opened. */
+/** Renders one line of the tree; its children are built on expansion. */
 function line(api, name, schema, isRequired, isOpen = false) {
   const resolved = resolve(api, schema);
   const limits = Object.entries(LIMITS)
@@ -60,7 +60,7 @@ function below(api, schema) {
 
 function typeOf(api, schema) {
   const resolved = resolve(api, schema);
-  // Without the name of the function.
+  // Strip the function prefix.
   if (schema?.$ref && !resolved.enum) return schema.$ref.replace(/.*\/[^_]*_/, "");
   const variants = resolved.oneOf ?? resolved.anyOf;
   if (variants) return variants.map((variant) => typeOf(api, variant)).join(" or ");
@@ -70,9 +70,9 @@ function typeOf(api, schema) {
 }
 
 /** An input for a parameter or a field of a form. */
-export function control(api, { name, in: place, required, schema, content, example }) {
+export function control(api, { name, in: position, required, schema, content, example }) {
   const resolved = resolve(api, schema ?? Object.values(content ?? {})[0]?.schema);
-  const attributes = { id: `${place}-${name}`, required: required && "" };
+  const attributes = { id: `${position}-${name}`, required: required && "" };
   const known = example ?? resolved.example ?? resolved.default;
   const choices = resolved.enum ?? (resolved.type === "boolean" && [true, false]);
   if (choices) {

@@ -1,4 +1,4 @@
-// The form for the token, and where to find that.
+// The sign-in form, with instructions for finding the token.
 
 import { make } from "./dom.js";
 import { hasToken, signIn } from "./request.js";
@@ -16,7 +16,7 @@ export function signInForm() {
   const error = hasToken() ? "This token is not valid. It may have been replaced." : "";
   return make("form", { onsubmit },
     make("h1", "Sign in"),
-    // Password managers want a name.
+    // Password managers need a username.
     make("input", { name: "username", autocomplete: "username", value: "slimfaas", hidden: "" }),
     make("label", { for: "token" }, "Token of a viewer or an administrator"),
     make("input", { ...field, "aria-describedby": "token-error" }),

@@ -1,8 +1,8 @@
-// The state of everything, as the gateway sends it: all of it once, then what has changed.
+// The gateway's status stream: the full state first, then deltas.
 
 import { SignInRequired, request } from "./request.js";
 
-/** The lists of the state, and what names an entry. Entries are replaced and never changed. */
+/** Key function of each list in the state. Entries are replaced, never mutated. */
 const LISTS = {
   Functions: (entry) => `${entry.Namespace}/${entry.Name}`,
   Edges: (entry) => `${entry.Source} ${entry.Target}`,
@@ -13,7 +13,7 @@ const SILENCE = 40_000;  // the gateway sends something every 15 seconds
 const HIDDEN = 30_000;
 const PAUSES = [1000, 2000, 5000, 10_000];
 
-/** The state after a message: `Functions`, `Edges`, `Gateways` and `Jobs` are maps by name, all else is as sent. */
+/** Applies a message to the state. `Functions`, `Edges`, `Gateways` and `Jobs` become maps by name. */
 export function apply(state, event, message) {
   const isWhole = event === "state";
   const next = { ...state, ...message };
@@ -26,8 +26,8 @@ export function apply(state, event, message) {
 }
 
 /**
- * Follows the stream until the gateway wants a token. `onState` gets each state. `onLoss` gets the moment at which the
- * connection was lost and the reason, before each pause.
+ * Follows the stream until sign-in is required. `onState` receives each state. `onLoss` receives the time and
+ * reason of the disconnect, before each backoff.
  */
 export async function follow(onState, onLoss) {
   let state = {}, lostAt = null, failures = 0;
@@ -39,7 +39,7 @@ export async function follow(onState, onLoss) {
       if (document.hidden) hide.timer = setTimeout(() => connection.abort(), HIDDEN);
     };
     document.addEventListener("visibilitychange", hide);
-    // A page that is kept for the back button would keep its connection too.
+    // A page in the back/forward cache would keep its connection open.
     addEventListener("pagehide", () => connection.abort(), { signal: connection.signal });
     let reason = "The gateway has closed the connection.";
     try {
@@ -65,7 +65,7 @@ export async function follow(onState, onLoss) {
   }
 }
 
-/** Server-sent events. `EventSource` could not send the token. */
+/** Reads server-sent events; `EventSource` cannot send the token. */
 async function read(body, connection, onEvent) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";

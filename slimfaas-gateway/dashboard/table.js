@@ -4,7 +4,7 @@ import { make, patch } from "./dom.js";
 
 const NONE = "–";
 
-/** `columns`: title and classes of each. Returns the node, `show(...rows)`, and `row(attributes, ...cells)`. */
+/** Creates a table from `[title, classes]` columns. Returns `node`, `show(...rows)` and `row(attributes, ...cells)`. */
 export function table(name, caption, columns) {
   const body = make("tbody", { role: "rowgroup" });
   const head = columns.map(([title, classes]) =>
@@ -32,11 +32,11 @@ export const plainTable = (caption, rows) => make("table.plain", make("caption.h
   make("tbody", rows.map(([key, title, ...cells]) =>
     make("tr", { key }, make("th", { scope: "row" }, title), cells.map((cell) => make("td", cell))))));
 
-/** Names and values; those without a value are left out. */
+/** Renders name/value pairs, omitting empty values. */
 export const facts = (rows) => make("dl.settings",
   rows.filter(([, value]) => value && value !== NONE).map(([title, value]) =>
     make("div", make("dt", title), make("dd", value))));
 
-/** A part of a panel with its heading; nothing without content. */
+/** Renders a panel section, or nothing if it has no content. */
 export const section = (key, title, note, content) =>
   (content ? make("section", { key }, make("h3", title, make("span", note)), content) : null);

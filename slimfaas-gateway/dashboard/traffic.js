@@ -1,14 +1,14 @@
-// Who calls whom: a map of the busiest connections, and a table of all.
+// The call graph: a map of the busiest connections, and a table of all.
 
 import { lazy, make, patch } from "./dom.js";
 import { ago, number, percent, rate } from "./format.js";
 import { table } from "./table.js";
 
-/** Connections on the map. */
+/** Maximum number of connections on the map. */
 const BUSIEST = 40;
-/** Rows of the table at first, and with each *Show more*. */
+/** Initial table rows, and rows added by *Show more*. */
 const PAGE = 200;
-/** Distances and sizes of the map's boxes. */
+/** Spacing and size of the map's boxes, in pixels. */
 const [COLUMN, ROW, WIDTH, HEIGHT] = [236, 48, 164, 32];
 /** Characters that fit into a box. */
 const LETTERS = 20;
@@ -39,10 +39,10 @@ export function render(main, context) {
 const byRate = (a, b) =>
   b.RequestsPerSecond - a.RequestsPerSecond || a.LastSeconds - b.LastSeconds || (a.Target < b.Target ? -1 : 1);
 
-/** Names without their namespace. */
+/** Strips the namespace from a name. */
 const short = (name) => name.slice(name.indexOf("/") + 1);
 
-/** The address of a function's details; nothing for callers that are no functions. */
+/** Returns the URL of a function's details, or false for other callers. */
 const address = (context, name) => context.state.Functions.has(name) && context.href(["functions", ...name.split("/")]);
 
 const cells = (context, edge) => [link(context, edge.Source), link(context, edge.Target), rate(edge.RequestsPerSecond),
@@ -59,37 +59,37 @@ function errors({ RequestsPerSecond, ErrorRatio }) {
 }
 
 /**
- * Places for all workloads: callers that nobody calls are in the first column, those whom they call in the next one, and
+ * Lays out all workloads: those without callers are in the first column, their callees in the next one, and
  * so on. In a column, each is near its callers.
  */
-function place(edges) {
+function layout(edges) {
   const names = new Set(edges.flatMap(({ Source, Target }) => [Source, Target]));
   const called = new Set(edges.filter(({ Source, Target }) => Source !== Target).map(({ Target }) => Target));
-  const places = new Map();
+  const positions = new Map();
   let next = [...names].filter((name) => !called.has(name));
-  for (let column = 0; places.size < names.size; column++) {
-    // Workloads that only call each other: the busiest is the first.
-    if (!next.length) next = [[...names].find((name) => !places.has(name))];
+  for (let column = 0; positions.size < names.size; column++) {
+    // Only cycles remain: start with the busiest workload.
+    if (!next.length) next = [[...names].find((name) => !positions.has(name))];
     const center = (name) => {
-      const callers = edges.filter(({ Source, Target }) => Target === name && places.has(Source));
-      return callers.reduce((sum, { Source }) => sum + places.get(Source).row, 0) / Math.max(callers.length, 1);
+      const callers = edges.filter(({ Source, Target }) => Target === name && positions.has(Source));
+      return callers.reduce((sum, { Source }) => sum + positions.get(Source).row, 0) / Math.max(callers.length, 1);
     };
     const members = next.map((name) => [center(name), name]).sort(([a], [b]) => a - b);
-    members.forEach(([, name], row) => places.set(name, { column, row }));
-    const targets = edges.filter(({ Source }) => places.get(Source)?.column === column).map(({ Target }) => Target);
-    next = [...new Set(targets)].filter((name) => !places.has(name));
+    members.forEach(([, name], row) => positions.set(name, { column, row }));
+    const targets = edges.filter(({ Source }) => positions.get(Source)?.column === column).map(({ Target }) => Target);
+    next = [...new Set(targets)].filter((name) => !positions.has(name));
   }
-  return places;
+  return positions;
 }
 
 function draw(context, edges) {
-  const places = place(edges);
-  const most = (axis) => Math.max(...[...places.values()].map((one) => one[axis]));
+  const positions = layout(edges);
+  const most = (axis) => Math.max(...[...positions.values()].map((one) => one[axis]));
   const width = most("column") * COLUMN + WIDTH + 48, height = (most("row") + 1) * ROW;
   const label = "Map of the busiest connections, which are also in the table below";
   return make("svg", { viewBox: `-2 0 ${width} ${height}`, width, height, role: "group", "aria-label": label },
-    edges.map((edge) => line(edge, places.get(edge.Source), places.get(edge.Target))),
-    [...places].map(([name, { column, row }]) => box(context, name, column * COLUMN, row * ROW + 4)));
+    edges.map((edge) => line(edge, positions.get(edge.Source), positions.get(edge.Target))),
+    [...positions].map(([name, { column, row }]) => box(context, name, column * COLUMN, row * ROW + 4)));
 }
 
 function line({ Source, Target, RequestsPerSecond, ErrorRatio }, from, to) {

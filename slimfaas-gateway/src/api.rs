@@ -1,29 +1,29 @@
-//! The gateway's own routes.
+//! The routes that the gateway answers itself.
+//!
+//! Start with `router`, which maps each path to a handler in the module of its feature. A new route changes only that
+//! module and `router`. `token` authenticates operators, and `dashboard` guards the dashboard's port.
 
+mod assets;
+pub(crate) mod dashboard;
 mod documents;
-pub(crate) mod health;
+mod health;
 mod history;
 mod jobs;
 mod logs;
 mod page;
-pub(crate) mod queue;
-pub(crate) mod status;
+mod queue;
+mod router;
+mod status;
 pub(crate) mod stream;
+pub(crate) mod token;
+mod wake;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
 use http::{HeaderValue, Response, StatusCode, header};
-use slimfaas_model::caller::{Access, Caller};
-use slimfaas_model::function::FunctionId;
-use slimfaas_proxy::OwnRoutes;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::documents::DocumentCall;
-use slimfaas_proxy::jobs::JobCall;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::router::{OperatorRoute, OwnRoute, QueueAction, QueueRoute};
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::readiness::Readiness;
 use slimfaas_store::{Store, StoreError};
@@ -37,30 +37,33 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use crate::api::stream::StatusStream;
+use crate::api::token::RoleTokens;
 use crate::history::History;
 use crate::jobs::handle::Jobs;
 use crate::openapi::ApiDocuments;
 
+/// The state that route handlers share.
 pub(crate) struct Api {
+    pub tokens: RoleTokens,
     pub table: Arc<Table>,
     pub history: Arc<History>,
     pub cluster: Arc<dyn Cluster>,
     pub wake: Arc<dyn Wake>,
-    /// Whether there are pages for people.
+    /// True if the landing page and the dashboard are enabled.
     pub has_pages: bool,
     pub stream: StatusStream,
     pub readiness: Readiness,
     pub metrics: Arc<Metrics>,
     pub scrapes: BlockingWork,
     pub reads: BlockingWork,
-    /// Whether the kernel identifies callers on this node; `None`: identities are not configured.
+    /// Checks whether the kernel identifies callers on this node; `None`: identities are not configured.
     pub kernel_identifies_callers: Option<fn() -> bool>,
-    /// `None`: this gateway has no store.
+    /// The replicated store, if this gateway has one.
     pub store: Option<Store>,
-    /// `None`: this gateway has no jobs.
+    /// The job service, if this gateway can run jobs.
     pub jobs: Option<Jobs>,
     pub logs: LogReader,
-    /// `None`: this gateway has no store.
+    /// The OpenAPI documents; `None` if this gateway has no store.
     pub documents: Option<Arc<ApiDocuments>>,
     pub merges: BlockingWork,
 }
@@ -69,23 +72,23 @@ pub(crate) struct Api {
 #[derive(Clone)]
 pub(crate) struct BlockingWork {
     runtime: Handle,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl BlockingWork {
     /// Uses at most `threads` blocking threads of `runtime`.
     pub(crate) fn new(runtime: Handle, threads: usize) -> Self {
-        Self { runtime, turns: Arc::new(Semaphore::new(threads)) }
+        Self { runtime, permits: Arc::new(Semaphore::new(threads)) }
     }
 
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Rejection> {
-        let turn = Arc::clone(&self.turns).acquire_owned().await.expect("it is never closed");
+        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
         let task = self.runtime.spawn_blocking(move || {
             // Held until the work ends, even if the client has disconnected.
-            let _turn = turn;
+            let _permit = permit;
             work()
         });
         task.await.unwrap_or_else(|error| {
@@ -101,107 +104,6 @@ impl Api {
     }
 }
 
-impl OwnRoutes for Api {
-    fn answer<'a>(&'a self, route: OwnRoute<'a>) -> LocalBoxFuture<'a, Response<Body>> {
-        Box::pin(async move {
-            let answer = match route {
-                OwnRoute::Page { .. } if !self.has_pages => Err(Rejection::NotFound),
-                OwnRoute::Page { wake: None } => Ok(page::show(&self.table.view())),
-                OwnRoute::Page { wake: Some(name) } => {
-                    let view = self.table.view();
-                    let function = view.route(name).filter(|function| page::is_public(function));
-                    function.ok_or(Rejection::NotFound).map(|function| {
-                        self.wake_now(function);
-                        page::reload()
-                    })
-                }
-                OwnRoute::StatusAll => Ok(status::all(&self.table, &*self.cluster)),
-                OwnRoute::Status { name } => status::one(&self.table, &*self.cluster, name),
-                OwnRoute::WakeAll => {
-                    self.table.view().functions().iter().for_each(|function| self.wake_now(function));
-                    Ok(no_content())
-                }
-                OwnRoute::Wake { name } => {
-                    let view = self.table.view();
-                    view.route(name).ok_or(Rejection::NotFound).map(|function| {
-                        self.wake_now(function);
-                        no_content()
-                    })
-                }
-                OwnRoute::Health => Ok(health::alive()),
-                OwnRoute::Ready => Ok(health::ready(&self.readiness, self.kernel_identifies_callers.map(|ask| ask()))),
-                OwnRoute::Metrics => {
-                    let metrics = Arc::clone(&self.metrics);
-                    self.scrapes.run(move || Ok(metrics.render())).await.map(health::metrics)
-                }
-            };
-            answer.unwrap_or_else(Rejection::into_response)
-        })
-    }
-
-    fn find_queue(&self, name: &str) -> Option<FunctionId> {
-        let view = self.table.view();
-        let is_named = |id: &FunctionId| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name;
-        self.store.as_ref()?.queues().into_iter().map(|queue| queue.id).find(is_named)
-    }
-
-    fn answer_queue<'a>(
-        &'a self,
-        function: &'a FunctionId,
-        route: QueueRoute<'a>,
-    ) -> LocalBoxFuture<'a, Response<Body>> {
-        Box::pin(async move {
-            let answer = match route.action {
-                QueueAction::History => history::answer(&self.table, &self.history, function),
-                action => queue::answer(self.store.as_ref(), &self.reads, function, action, route.query).await,
-            };
-            if answer.is_ok() {
-                history::record_action(&self.history, function, route.action);
-            }
-            answer.unwrap_or_else(Rejection::into_response)
-        })
-    }
-
-    fn answer_job<'a>(&'a self, call: JobCall<'a>) -> LocalBoxFuture<'a, Response<Body>> {
-        Box::pin(async move {
-            let answer = match &self.jobs {
-                // Jobs exist, but the store is corrupt.
-                None if self.readiness.impairment().is_some() => Err(Rejection::QueueUnavailable),
-                jobs => jobs::answer(jobs.as_ref(), &self.logs, &self.reads, call).await,
-            };
-            answer.unwrap_or_else(Rejection::into_response)
-        })
-    }
-
-    fn answer_document<'a>(&'a self, call: DocumentCall<'a>) -> LocalBoxFuture<'a, Response<Body>> {
-        Box::pin(async move {
-            let answer = documents::answer(self.documents.as_ref(), &self.merges, call).await;
-            answer.unwrap_or_else(Rejection::into_response)
-        })
-    }
-
-    fn answer_operator<'a>(&'a self, route: OperatorRoute<'a>) -> LocalBoxFuture<'a, Response<Body>> {
-        Box::pin(async move {
-            let answer = match route {
-                OperatorRoute::QueuedRequest(id) => queue::find_anywhere(self.store.as_ref(), &self.reads, id).await,
-                OperatorRoute::Logs { name, query } => match self.table.view().route(name).cloned() {
-                    Some(function) => logs::answer(&self.cluster, &self.logs, &function.id, query).await,
-                    None => Err(Rejection::NotFound),
-                },
-            };
-            answer.unwrap_or_else(Rejection::into_response)
-        })
-    }
-
-    fn stream_status(&self, client: IpAddr, access: Access, changes: bool) -> Response<Body> {
-        self.stream.open(client, access, changes).unwrap_or_else(Rejection::into_response)
-    }
-
-    fn find_job(&self, name: &str, caller: &Caller, is_admin: bool) -> Result<FunctionId, Rejection> {
-        jobs::find(self.jobs.as_ref(), name, caller, is_admin)
-    }
-}
-
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until this node has applied all acknowledged requests, so that callers can read their own writes on any node.
@@ -209,7 +111,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 async fn catch_up(store: &Store) -> Result<(), Rejection> {
     match store.catch_up(CATCH_UP_TIMEOUT).await {
         Ok(()) => Ok(()),
-        Err(_no_leader) => store.show().await.map_err(unavailable),
+        Err(_no_leader) => store.make_readable().await.map_err(unavailable),
     }
 }
 

@@ -24,7 +24,6 @@ use slimfaas_proxy::deliver::Deliveries;
 use slimfaas_proxy::enqueue::Intake;
 use slimfaas_proxy::pages::Pages;
 use slimfaas_proxy::publish::{Events, EventsError};
-use slimfaas_proxy::token::RoleToken;
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net;
@@ -44,6 +43,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::api::stream::StatusWorker;
+use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork};
 pub use crate::app::asynchronous::AsynchronousError;
 use crate::app::asynchronous::{Asynchronous, StoreMetrics, channels};
@@ -59,6 +59,7 @@ pub struct App {
     listeners: Vec<Vec<std::net::TcpListener>>,
     addresses: Vec<SocketAddr>,
     dashboard: Option<SocketAddr>,
+    tokens: RoleTokens,
     scaler: Scaler,
     scraper: Scraper,
     source: FunctionSource,
@@ -73,30 +74,46 @@ pub struct App {
     exporter: Option<Exporter>,
 }
 
+/// The reason why a gateway cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    #[error("cannot listen on {address}: {source} (check whether another program uses the port)")]
-    Listen { address: SocketAddr, source: io::Error },
+    /// An HTTP port cannot be bound.
+    #[error("cannot listen on {address}: {source} (check whether another process uses the port)")]
+    Listen {
+        /// The address to listen on.
+        address: SocketAddr,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A metric cannot be registered.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
+    /// The peer port cannot be set up.
     #[error(transparent)]
     Peers(#[from] PeersError),
+    /// The directory for event bodies is unusable.
     #[error(transparent)]
     Events(#[from] EventsError),
+    /// The store cannot be opened.
     #[error(transparent)]
     Asynchronous(#[from] AsynchronousError),
+    /// An OTLP endpoint is unusable.
     #[error(transparent)]
     Telemetry(#[from] TargetError),
 }
 
 impl App {
     /// Binds all ports on all cores, and opens the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a port, a directory or a telemetry endpoint is unusable. A corrupt store only impairs the gateway.
     #[expect(clippy::too_many_lines, reason = "it lists all parts in the order in which they need each other")]
     pub async fn build(config: Config, source: FunctionSource) -> Result<Self, BuildError> {
         let (mut listeners, addresses) = bind(&config)?;
         let dashboard = dashboard::bind(&config)?;
         let dashboard_address = dashboard.as_ref().and_then(|listener| listener.local_addr().ok());
-        // One core is enough for the few people who use it.
+        // One core is enough for the dashboard's few users.
         listeners[0].extend(dashboard);
         let table = Arc::clone(&source.table);
         let stats = Arc::new(TrafficStats::default());
@@ -141,7 +158,9 @@ impl App {
             jobs.as_ref(),
             &metrics,
         )?;
+        let tokens = RoleTokens::load(&config);
         let api = Api {
+            tokens: tokens.clone(),
             table: Arc::clone(&table),
             history: Arc::clone(&history),
             cluster: Arc::clone(&source.cluster),
@@ -174,11 +193,9 @@ impl App {
             events,
             body_memory,
             pages: Pages::new(&config),
-            direct_calls: config.direct_calls,
-            admin: config.admin_token_file.clone().map(|file| RoleToken::in_file("administrator", file)).map(Arc::new),
-            dashboard: dashboard::access(&config, dashboard_address),
+            fast_path: config.fast_path,
+            guarded_port: dashboard_address.map(|address| (address.port(), dashboard::guard(&config, &tokens))),
             limits,
-            job_request_bytes: config.jobs.request_bytes,
             h2_windows: Arc::new(Semaphore::new(listener::H2_WIDE_WINDOWS)),
             trusted_proxies: config.trusted_proxies.clone(),
             stats,
@@ -191,6 +208,7 @@ impl App {
             listeners,
             addresses,
             dashboard: dashboard_address,
+            tokens,
             scaler,
             scraper,
             source,
@@ -213,11 +231,15 @@ impl App {
 
     /// A link to the dashboard with the administrator's token, for this machine's user. `None`: there is no dashboard.
     pub fn dashboard_link(&self) -> Option<String> {
-        self.dashboard.map(|address| dashboard::link(address, self.gateway.admin.as_deref()))
+        self.dashboard.map(|address| dashboard::link(address, self.tokens.admin.as_deref()))
     }
 
-    /// Serves until `termination`, which returns the reason, or until the store or a worker fails, which is an error.
-    /// Stops traffic first, then everything it depends on. Returns whether requests were aborted.
+    /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it depends on. Returns
+    /// whether requests were aborted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store, a worker or a traffic thread fails.
     pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
         let (traffic, traffic_watch) = drain::channel();
         let (control, control_watch) = drain::channel();
@@ -237,7 +259,7 @@ impl App {
             let forward = forward_changes(changes, self.scaler.wake_handle(), control_watch.named("dependencies"));
             workers.spawn("dependencies", forward.map(Ok));
         }
-        for token in [&self.gateway.admin, &self.gateway.dashboard.viewer].into_iter().flatten() {
+        for token in self.tokens.iter() {
             workers.spawn("tokens", Arc::clone(token).follow(control_watch.named("tokens")).map(Ok));
         }
         let store = self.asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone());
@@ -293,7 +315,7 @@ impl App {
     }
 }
 
-/// `None`: there is no store, or it is corrupt.
+/// Opens the store. Returns `None` if none is configured or it is corrupt.
 async fn open_store(
     config: &Config,
     table: &Arc<Table>,
@@ -405,13 +427,13 @@ fn show_identity(source: &FunctionSource, metrics: &Metrics) -> Result<Option<fn
 /// Threads that read the store for the gateway's own routes.
 const READS_MAX: usize = 2;
 
-/// For workers to hand over stored bodies, to leave the cluster, and to stop local processes.
+/// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local processes.
 const WORKERS_END: Duration = Duration::from_secs(60);
 
-/// For threads that have no connections any more.
+/// Shutdown timeout for traffic threads after their connections have closed.
 const CORES_END: Duration = Duration::from_secs(2);
 
-/// For running calls between peers.
+/// Drain timeout for in-flight RPCs between peers.
 const PEERS_DRAIN: Duration = Duration::from_secs(2);
 
 fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketAddr>), BuildError> {
@@ -449,15 +471,15 @@ fn spawn_cores(
     gateway: &Arc<Gateway>,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
-    let kept_upstream = usize::try_from(ProcessResources::of_process().kept_upstream()).unwrap_or(usize::MAX);
-    let kept_upstream = kept_upstream / listeners.len().max(1);
+    let idle_upstream_max = usize::try_from(ProcessResources::of_process().idle_upstream_max()).unwrap_or(usize::MAX);
+    let idle_upstream_max = idle_upstream_max / listeners.len().max(1);
     let mut cores = Workers::default();
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");
         let (gateway, drain) = (Arc::clone(gateway), drain.named(&name));
         let (ended, end) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            let _gone = ended.send(listener::run(listeners, gateway, kept_upstream, deliveries, drain)).is_err();
+            let _gone = ended.send(listener::run(listeners, gateway, idle_upstream_max, deliveries, drain)).is_err();
         })?;
         let panicked = |_dropped| Err(io::Error::other("the thread panicked"));
         cores.spawn(name, async move { end.await.unwrap_or_else(panicked) });

@@ -19,23 +19,29 @@ use slimfaas_runtime::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// For running requests to finish.
+/// Maximum wait for in-flight requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// After a failed accept, mostly because of too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Backoff after a failed accept, which mostly means too many open files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Serves HTTP/1.1 and h2c on `port` until `stop`, then finishes running requests. `name` appears in its responses.
 /// `start_delay` simulates a slow start.
+///
+/// # Errors
+/// Fails if it cannot listen on `port`.
 pub async fn run(port: u16, name: &str, start_delay: Duration, stop: impl Future<Output = ()>) -> io::Result<()> {
     sleep(start_delay).await;
     let listener = net::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
-        // Without IPv6.
+        // Fall back to IPv4.
         .or_else(|_| net::listen(SocketAddr::from(([0, 0, 0, 0], port))))?;
     serve(TcpListener::from_std(listener)?, name, stop).await
 }
 
 /// The example job: prints each word on a line, with a pause after it.
+///
+/// # Errors
+/// Fails if writing to `out` fails.
 pub async fn work(words: &[String], pause: Duration, mut out: impl io::Write) -> io::Result<()> {
     for word in words {
         writeln!(out, "{word}")?;
@@ -55,12 +61,12 @@ async fn serve(listener: TcpListener, name: &str, stop: impl Future<Output = ()>
     let mut stop = std::pin::pin!(stop);
     loop {
         tokio::select! {
-            // The stop first, so that nothing is accepted after it.
+            // Shutdown is polled first, so that nothing is accepted after it.
             biased;
             () = &mut stop => break,
             accepted = listener.accept() => {
                 let Ok((stream, _peer)) = accepted else {
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                     continue;
                 };
                 stream.set_nodelay(true).ok();

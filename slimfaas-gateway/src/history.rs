@@ -1,7 +1,7 @@
-//! What has happened to each function lately, and why it is as it is now.
+//! Recent events of each function, and the reason for its current state.
 //!
-//! Every gateway records what every gateway sees: the table, and the decisions of its own scaler, which also decides
-//! where it does not scale. So a change of leader loses nothing. `record` holds the history of one function.
+//! Every gateway records the table and the decisions of its own scaler, which also runs on followers, so a change of
+//! leader loses nothing. `record` holds the history of one function.
 
 mod file;
 mod follow;
@@ -17,7 +17,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_scaler::decide::Decision;
 use slimfaas_scaler::demand::DemandSummary;
-use slimfaas_scaler::explain::{self, Explained, LastCall, Verdict};
+use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::ScaleError;
 use slimfaas_table::start::{StartPhase, StartReceipt};
@@ -26,13 +26,13 @@ use slimfaas_table::view::Function;
 use crate::history::record::{FunctionRecord, HistoryTime};
 pub(crate) use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
 
-/// Of all entries and steps; the oldest go first.
+/// Memory limit for all entries and steps, in bytes; the oldest are evicted first.
 const BYTES_MAX: usize = 8 << 20;
 
-/// Seven days.
-const KEPT_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// Retention period in milliseconds: seven days.
+const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Shared by everything that records or shows what happened to functions.
+/// The shared event history of all functions.
 pub(crate) struct History {
     table: Arc<Table>,
     records: Mutex<Records>,
@@ -42,9 +42,9 @@ pub(crate) struct History {
 struct Records {
     functions: BTreeMap<FunctionId, FunctionRecord>,
     bytes: usize,
-    /// The cluster's functions are a fixed list: decisions have no effect.
+    /// Whether the functions come from a fixed list, so that scaling decisions have no effect.
     is_fixed: bool,
-    /// This gateway scales.
+    /// Whether this gateway is the scaling leader.
     leads: bool,
 }
 
@@ -53,8 +53,8 @@ impl History {
         Arc::new(Self { table: Arc::clone(table), records: Mutex::default() })
     }
 
-    /// The state of a function, and why it has it.
-    pub(crate) fn verdict(&self, function: &Function) -> Verdict {
+    /// Returns the state of a function and the reason for it.
+    pub(crate) fn verdict(&self, function: &Function) -> Explanation {
         let now = clock::now();
         let live = &function.live;
         let last_call = live.last_call();
@@ -64,7 +64,7 @@ impl History {
         let seen = record.and_then(FunctionRecord::seen);
         let at = clock::unix_millis();
         let since = |since: u64| Duration::from_millis(at.saturating_sub(since));
-        explain::explain(&Explained {
+        explain::explain(&ExplainInput {
             now: at,
             spec: &function.spec,
             problems: &function.problems,
@@ -88,35 +88,35 @@ impl History {
         })
     }
 
-    /// What the demand rule said last, if the function scales by demand.
+    /// Returns the last result of the demand rule, if the function scales by demand.
     pub(crate) fn demand(&self, id: &FunctionId) -> Option<DemandSummary> {
         self.records.lock().functions.get(id)?.seen()?.decision.demand.map(|(_, because)| because)
     }
 
-    /// Changes of a function's replicas, the oldest first.
+    /// Returns the replica changes of a function, oldest first.
     pub(crate) fn steps(&self, id: &FunctionId) -> Vec<ReplicaStep> {
         self.records.lock().functions.get(id).map(FunctionRecord::steps).unwrap_or_default()
     }
 
-    /// What has happened to a function, the latest first.
+    /// Returns the events of a function, newest first.
     pub(crate) fn entries(&self, id: &FunctionId) -> Vec<HistoryEntry> {
         self.refresh(id);
         self.records.lock().functions.get(id).map(FunctionRecord::entries).unwrap_or_default()
     }
 
-    /// The last start that a request on this gateway has waited for.
+    /// Returns the last cold start that a request on this gateway waited for.
     pub(crate) fn cold_start(&self, id: &FunctionId) -> Option<StartReceipt> {
         self.refresh(id);
         self.records.lock().functions.get(id)?.cold_start()
     }
 
-    /// Adds an entry that no change of the table shows.
+    /// Records an event that cannot be derived from the table.
     pub(crate) fn note(&self, id: &FunctionId, kind: HistoryKind, text: String, details: Option<String>) {
         let at = clock::unix_millis();
         self.records.lock().change(id, |record| record.add(at, kind, text, details, 1));
     }
 
-    /// Follows the scaler's decisions, and what the table shows of the same functions.
+    /// Records the scaler's decisions and the observed state of their functions.
     pub(crate) fn decided(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
         let now = HistoryTime { at: clock::now(), millis: clock::unix_millis() };
         let mut records = self.records.lock();
@@ -126,7 +126,7 @@ impl History {
         }
     }
 
-    /// The cluster has refused to scale a function.
+    /// Records that the cluster refused to scale a function.
     pub(crate) fn refused(&self, id: &FunctionId, error: &ScaleError) {
         let mut records = self.records.lock();
         match error {
@@ -135,40 +135,40 @@ impl History {
         }
     }
 
-    /// Bytes of all entries and steps.
+    /// Returns the total size of all entries and steps, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.records.lock().bytes
     }
 
-    /// Once a minute.
+    /// Records errors and removes expired history. Runs once a minute.
     fn sweep(&self) {
         let now = clock::unix_millis();
         let view = Arc::clone(&self.table.view());
         let mut records = self.records.lock();
         for function in view.iter() {
             records.change(&function.id, |record| {
-                record.absorb(function);
+                record.import_cold_start(function);
                 record.count_errors(function, now);
             });
         }
-        let too_old = now.saturating_sub(KEPT_MS);
+        let too_old = now.saturating_sub(RETENTION_MS);
         records.functions.values_mut().for_each(|record| record.forget_until(too_old));
         records.functions.retain(|id, record| !record.is_empty() || view.function(id).is_some());
         records.count_bytes();
     }
 
-    /// Puts the history of an earlier process before that of this one.
+    /// Prepends the history saved by a previous process.
     fn restore(&self, functions: Vec<(FunctionId, FunctionRecord)>) {
         let mut records = self.records.lock();
-        for (id, former) in functions {
-            records.change(&id, |record| record.continue_from(former));
+        for (id, previous) in functions {
+            records.change(&id, |record| record.continue_from(previous));
         }
     }
 
-    /// Takes over what requests have counted since the last time.
+    /// Imports the function's latest cold start.
     fn refresh(&self, id: &FunctionId) {
         if let Some(function) = self.table.view().function(id) {
-            self.records.lock().change(id, |record| record.absorb(function));
+            self.records.lock().change(id, |record| record.import_cold_start(function));
         }
     }
 }
@@ -205,7 +205,7 @@ impl Records {
     }
 }
 
-/// What a start waits for once it has reached a step.
+/// Describes what a start waits for after the phase `reached`.
 fn next_step(reached: StartPhase) -> Option<&'static str> {
     match reached {
         StartPhase::Requested => Some("the cluster has not answered yet"),
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_entries_go_first_when_memory_is_full() {
+    fn evicts_oldest_entries_when_memory_is_full() {
         let history = History::new(&Table::new("shop"));
         let id = |number: usize| FunctionId::new("shop", &number.to_string());
         let mut written = 0;

@@ -1,7 +1,7 @@
 //! One API document for all functions: `/openapi.json`.
 //!
-//! `collect` asks running functions for their documents and stores them, so that sleeping functions keep theirs on every
-//! gateway. A request merges those that its caller may use. Reading order: `parts` (what stands where in a document),
+//! `collect` fetches and stores the documents of running functions, so that every gateway has them while the functions
+//! sleep. A request merges those that its caller may use. Reading order: `parts` (typed traversal), `memory`,
 //! `document` (the normal form), `filter`, `merge`, `convert` (other versions); these are pure.
 
 mod collect;
@@ -9,6 +9,7 @@ mod convert;
 mod document;
 mod fetch;
 mod filter;
+mod memory;
 mod merge;
 mod parts;
 #[cfg(test)]
@@ -33,61 +34,62 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use self::collect::ASLEEP;
 use self::document::ApiDocument;
 
-/// Merged documents that are kept, for callers with different permissions.
-const CACHED: usize = 16;
+/// Maximum number of cached merged documents; callers with different permissions get different ones.
+const CACHE_ENTRIES: usize = 16;
 
-/// Memory of merged documents, those that clients still read included.
+/// Memory limit for merged documents in KiB, including those that clients are still downloading.
 const MERGED_KIB: usize = 64 << 10;
 
 pub(crate) struct ApiDocuments {
     table: Arc<Table>,
     store: Store,
-    /// Requests so far, and how many of them `collect` has handled.
+    /// Number of refreshes requested so far.
     wanted: watch::Sender<u64>,
+    /// Number of refreshes that `collect` has completed.
     handled: watch::Sender<u64>,
-    /// Why functions have no document.
+    /// Reason for each function that has no document.
     failures: Mutex<BTreeMap<FunctionId, Arc<str>>>,
-    /// The last used first.
+    /// Merged documents, most recently used first.
     cache: Mutex<VecDeque<(Selection, MergedDocument)>>,
     /// A permit for each KiB of [`MERGED_KIB`].
     memory: Arc<Semaphore>,
 }
 
-/// A document as it is sent.
+/// A serialized merged document, ready to send.
 #[derive(Clone)]
 pub(crate) struct MergedDocument {
     pub text: Bytes,
-    /// With its quotes.
+    /// Entity tag, including its quotes.
     pub etag: String,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DocumentsError {
-    /// Also if the caller may not know the function.
+    /// The function does not exist or is hidden from the caller.
     #[error("there is no such function")]
     NoFunction,
-    #[error("clients still read too many other documents")]
+    #[error("clients are still downloading too many other documents")]
     NoMemory,
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Everything that a merged document depends on.
+/// The cache key: all inputs of a merged document.
 #[derive(PartialEq)]
 struct Selection {
-    /// Of the stored documents.
+    /// Generation of the stored documents.
     generation: u64,
     functions: Vec<Selected>,
 }
 
 struct Selected {
-    /// As in paths.
+    /// Name of the function as it appears in paths.
     name: String,
     id: FunctionId,
     spec: Arc<FunctionSpec>,
-    /// The caller may also call private paths.
+    /// Whether the caller may also call private paths.
     is_internal: bool,
-    /// If there is no document.
+    /// Reason to report if there is no document.
     problem: Arc<str>,
 }
 
@@ -115,8 +117,8 @@ impl ApiDocuments {
         })
     }
 
-    /// The operations of all functions, or of those with these names, that a caller may use. `is_internal`: whether it may
-    /// call a function's private paths. Blocks.
+    /// Merges the operations that a caller may use, from all functions or only from `names`. `is_internal` tells
+    /// whether the caller may use a function's private paths. Blocks the calling thread.
     pub(crate) fn merged(
         &self,
         names: Option<&BTreeSet<&str>>,
@@ -138,7 +140,7 @@ impl ApiDocuments {
         digest.write(text.as_bytes());
         let etag = format!("\"{:016x}\"", digest.finish());
         let mut cache = self.cache.lock();
-        cache.truncate(CACHED - 1);
+        cache.truncate(CACHE_ENTRIES - 1);
         let permit = loop {
             let kib = u32::try_from(text.len().div_ceil(1024)).unwrap_or(u32::MAX);
             match Arc::clone(&self.memory).try_acquire_many_owned(kib) {
@@ -206,7 +208,7 @@ impl ApiDocuments {
     }
 }
 
-/// Text that holds its part of the memory until the last client has read it.
+/// Text that holds its memory permits until the last client has read it.
 struct Accounted {
     text: String,
     _permit: OwnedSemaphorePermit,

@@ -1,5 +1,5 @@
-//! Asynchronous calls: `intake` stores them, `worker` delivers them, `removed` ends those of removed functions. What the log
-//! decides about them is in `state::queue`.
+//! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of removed functions.
+//! Their state machine is [`slimfaas_store::state::queue`].
 
 pub(crate) mod intake;
 pub(crate) mod removed;

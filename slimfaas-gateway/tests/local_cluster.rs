@@ -19,15 +19,16 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::visibility::{Trust, Visibility};
 use slimfaas_table::cluster::{Cluster, Scaling};
-use slimfaas_table::view::{Address, Function, PodState};
+use slimfaas_table::pod::PodState;
+use slimfaas_table::view::{Address, Function};
 use slimfaas_table::{CallerIndex, Table};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 const SLIMFAAS: &str = env!("CARGO_BIN_EXE_slimfaas");
 
-/// Only failing tests wait this long.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// Deadline of every wait; only a failing test reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cluster with a directory of its own.
 struct Running {
@@ -50,7 +51,7 @@ fn ports(test: u16) -> u16 {
     20_000 + run * 200 + test * 10
 }
 
-/// `{exe}` in `functions` is the slimfaas program, `{dir}` the test's directory.
+/// Starts a cluster. In `functions`, `{exe}` is the `slimfaas` binary and `{dir}` the test's directory.
 fn run(test: u16, pool: u16, functions: &str) -> Running {
     let directory = std::env::temp_dir().join(format!("slimfaas-local-{}-{test}", std::process::id()));
     fs::create_dir_all(&directory).unwrap();
@@ -76,6 +77,7 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
 fn example(more: &str) -> String {
     format!(
         "functions:\n  fib:\n    command: ['{{exe}}', example-function]\n    environment: {{FUNCTION_NAME: fib}}\n    \
+         health: {{timeoutSeconds: 60}}\n    \
          annotations: {{SlimFaas/Function: 'true', SlimFaas/ReplicasAtStart: '3'}}\n{more}"
     )
 }
@@ -112,7 +114,7 @@ impl Running {
         states.pods.iter().map(|pod| (pod.name.to_string(), pod.state.as_str().to_owned())).collect()
     }
 
-    /// Waits until the pods have these states.
+    /// Waits until the function satisfies `wanted`.
     async fn until(&self, wanted: impl Fn(&Function) -> bool) -> Arc<Function> {
         let mut changes = self.table.changes();
         let reached = async {
@@ -223,7 +225,7 @@ async fn restarts_exited_processes() {
 }
 
 #[tokio::test]
-async fn crash_loops_and_missing_programs_are_visible() {
+async fn crash_loops_and_missing_binaries_are_visible() {
     let running = run(
         2,
         3,
@@ -427,7 +429,7 @@ fn replica_ends_with_the_gateway() {
     let pid: i32 = line.trim().parse().unwrap();
     let name = format!("/proc/{pid}/comm");
     let reached = |wanted: &dyn Fn(Option<String>) -> bool| {
-        (0..2000).any(|_| {
+        (0..TIMEOUT.as_millis() / 5).any(|_| {
             std::thread::park_timeout(Duration::from_millis(5));
             wanted(fs::read_to_string(&name).ok())
         })

@@ -1,11 +1,8 @@
-//! What identity costs: `cargo xtask bench identity`. In cgroups and network namespaces of its own, over loopback, and
-//! over a cable between two namespaces, as from pod to pod of one node. Everything is measured in turns, so that what else the machine does falls on all alike.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
-)]
-#![expect(clippy::print_stdout, reason = "numbers are for reading")]
-#![expect(dead_code, reason = "the tests use more of a site than this does")]
+//! Measures the overhead of caller identity: `cargo xtask bench identity`. Connections run over loopback and over a
+//! veth pair, as between pods of one node. Variants are interleaved, so that background load affects all alike.
+#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![expect(dead_code, reason = "the kernel suite uses more of the shared modules")]
 
 #[path = "../tests/kernel/actor.rs"]
 mod actor;
@@ -18,7 +15,7 @@ mod network;
 
 use actor::Actor;
 use anyhow::Result;
-use fixture::{FUNCTION, Fixture, Node, Pod, SHOP, with_fixture};
+use fixture::{FUNCTION, Fixture, Node, SHOP, TestPod, with_fixture};
 use network::Network;
 use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags};
 
@@ -26,7 +23,7 @@ const WEB: Identity = Identity(600);
 const ROUNDS: usize = 40;
 const CONNECTS: usize = 2000;
 const PUMP_MILLIS: u64 = 150;
-const QUESTIONS: u32 = 20_000;
+const LOOKUPS: u32 = 20_000;
 
 /// One kind of connection and its measurements.
 struct Variant {
@@ -42,22 +39,28 @@ struct Variant {
     medians: Vec<u64>,
     rates: Vec<f64>,
     bytes: Vec<f64>,
-    questions: Vec<f64>,
+    lookups: Vec<f64>,
 }
 
 impl Variant {
-    fn new(name: &'static str, base: usize, way: Way<'_>, client: &Pod, function: &Pod) -> Result<Self> {
-        let (mut client, mut server) = (client.actor(way.from)?, function.actor(way.to)?);
-        let (ip, listen) = (way.ip, format!("{} {}:0", way.listen, way.ip));
+    fn new(
+        name: &'static str,
+        base: usize,
+        path: NetworkPath<'_>,
+        client: &TestPod,
+        function: &TestPod,
+    ) -> Result<Self> {
+        let (mut client, mut server) = (client.actor(path.from)?, function.actor(path.to)?);
+        let (ip, listen) = (path.ip, format!("{} {}:0", path.listen, path.ip));
         let address = format!("{ip}:{}", server.send(&listen)?);
         server.send("serve")?;
-        let mut asked = function.actor(way.to)?;
+        let mut asked = function.actor(path.to)?;
         let other = format!("connect {ip}:{}", asked.send(&listen)?);
         client.send(&other)?;
         asked.send("accept")?;
         let empty = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (connects, medians, rates, bytes) = empty;
-        Ok(Self { name, base, client, server, address, asked, connects, medians, rates, bytes, questions: Vec::new() })
+        Ok(Self { name, base, client, server, address, asked, connects, medians, rates, bytes, lookups: Vec::new() })
     }
 
     fn port(&self) -> u16 {
@@ -72,23 +75,23 @@ impl Variant {
         self.medians.push(times[times.len() / 2]);
         self.connects.extend(times);
         self.bytes.push(self.client.send(&format!("pump {} {PUMP_MILLIS}", self.address))?.parse()?);
-        self.questions.push(self.asked.send(&format!("question {QUESTIONS}"))?.parse()?);
+        self.lookups.push(self.asked.send(&format!("question {LOOKUPS}"))?.parse()?);
         Ok(())
     }
 }
 
-/// From where to where.
+/// The network path of a measured connection.
 #[derive(Clone, Copy)]
-struct Way<'a> {
+struct NetworkPath<'a> {
     from: &'a Network,
     to: &'a Network,
-    /// Of `to`.
+    /// IP address of the server in `to`.
     ip: &'static str,
-    /// Whether the server is a gateway to its kernel.
+    /// Actor command that opens the listener, with or without recording tags as a gateway does.
     listen: &'static str,
 }
 
-fn middle<T: Copy + PartialOrd>(values: &[T]) -> T {
+fn median<T: Copy + PartialOrd>(values: &[T]) -> T {
     let mut sorted = values.to_vec();
     sorted.sort_unstable_by(|one, other| one.partial_cmp(other).expect("numbers"));
     sorted[sorted.len() / 2]
@@ -119,11 +122,11 @@ fn measure_kernel() {
     });
 }
 
-/// Also returns the nodes, since dropping them detaches the programs.
+/// Creates the variants. Returns their nodes too, since dropping those detaches the eBPF programs.
 fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node>, Vec<Variant>)> {
-    let loopback = Way { from: one, to: one, ip: "127.0.0.1", listen: "listen" };
-    let cable = Way { from: one, to: two, ip: "10.77.0.2", listen: "listen" };
-    let [plain, plain_cable] = [loopback, cable].map(|way| Way { listen: "listen-plainly", ..way });
+    let loopback = NetworkPath { from: one, to: one, ip: "127.0.0.1", listen: "listen" };
+    let veth = NetworkPath { from: one, to: two, ip: "10.77.0.2", listen: "listen" };
+    let [plain, plain_veth] = [loopback, veth].map(|path| NetworkPath { listen: "listen-plainly", ..path });
     let mut bare = fixture.bare_node("bare", None)?;
     let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
@@ -140,13 +143,13 @@ fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node
         Variant::new("tagged", 0, plain, &web, &open)?,
         Variant::new("tagged, to a guarded function", 0, plain, &web, &guarded)?,
         Variant::new("tagged, to a gateway", 0, loopback, &web, &open)?,
-        // As from gateway to gateway, whose connections are few and stay.
+        // As between gateways, whose connections are few and long-lived.
         Variant::new("tagged, to a gateway's guarded port", 0, loopback, &web, &guarded)?,
-        // What the machine alone makes of two equal things.
+        // Repeats the baseline, to show the noise.
         Variant::new("nothing, again", 0, loopback, &bare_client, &bare_server)?,
-        Variant::new("pod to pod, nothing attached", 7, cable, &bare_client, &bare_server)?,
-        Variant::new("pod to pod, tagged, to a guarded function", 7, plain_cable, &web, &guarded)?,
-        Variant::new("pod to pod, tagged, to a gateway", 7, cable, &web, &open)?,
+        Variant::new("pod to pod, nothing attached", 7, veth, &bare_client, &bare_server)?,
+        Variant::new("pod to pod, tagged, to a guarded function", 7, plain_veth, &web, &guarded)?,
+        Variant::new("pod to pod, tagged, to a gateway", 7, veth, &web, &open)?,
     ];
     for guard in [3, 5, 8] {
         node.guard(&guarded, all[guard].port(), SHOP, GuardFlags(0))?;
@@ -155,8 +158,10 @@ fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node
 }
 
 fn report(variants: &mut [Variant]) {
-    println!("{ROUNDS} rounds of {CONNECTS} connects and {PUMP_MILLIS} ms of sending, in turns; medians of rounds\n");
-    println!("| | connects/s | p50 | p99 | p50 to nothing, by rounds | sent | question |");
+    println!(
+        "{ROUNDS} rounds of {CONNECTS} connects and {PUMP_MILLIS} ms of sending, interleaved; medians of rounds\n"
+    );
+    println!("| | connects/s | p50 | p99 | p50 over baseline, by rounds | throughput | lookup |");
     println!("|---|---|---|---|---|---|---|");
     let bases: Vec<_> = variants.iter().map(|variant| (variant.medians.clone(), variant.bytes.clone())).collect();
     for variant in variants {
@@ -168,13 +173,13 @@ fn report(variants: &mut [Variant]) {
         println!(
             "| {} | {:.0} | {:.1} µs | {:.1} µs | {:+.1} % | {:.2} GB/s ({:+.1} %) | {:.0} ns |",
             variant.name,
-            middle(&variant.rates),
+            median(&variant.rates),
             at(50),
             at(99),
-            (middle(&ratios) - 1.0) * 100.0,
-            middle(&variant.bytes) / 1e9,
-            (middle(&sent) - 1.0) * 100.0,
-            middle(&variant.questions),
+            (median(&ratios) - 1.0) * 100.0,
+            median(&variant.bytes) / 1e9,
+            (median(&sent) - 1.0) * 100.0,
+            median(&variant.lookups),
         );
     }
 }

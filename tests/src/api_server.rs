@@ -1,6 +1,5 @@
-//! As much of a Kubernetes API server as an agent asks for, which are the pods of its node, and as a gateway needs to
-//! know its callers and the other gateways: objects listed and watched, and Secrets. Whatever else is asked for is not
-//! found.
+//! A minimal Kubernetes API server for agents and gateways. It lists and watches pods and workloads, and stores
+//! Secrets. All other requests get 404.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -14,10 +13,10 @@ use serde_json::{Value, json};
 #[derive(Default)]
 struct State {
     version: u64,
-    /// By the plural of their kind.
+    /// Objects by resource name, such as `pods`.
     objects: BTreeMap<&'static str, Vec<Value>>,
     watchers: BTreeMap<&'static str, Vec<TcpStream>>,
-    /// What was asked for.
+    /// Targets of all requests so far.
     requests: Vec<String>,
     secrets: Vec<Value>,
     forbids_secrets: bool,
@@ -85,7 +84,7 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
     Ok(write!(stream, "{:x}\r\n{line}\r\n", line.len())?)
 }
 
-/// The plural of a kind, where there is a list of it.
+/// Returns the resource name if this server lists and watches that resource.
 fn served(kind: &str) -> Option<&'static str> {
     ["deployments", "statefulsets", "pods"].into_iter().find(|served| *served == kind)
 }
@@ -169,7 +168,7 @@ impl Request {
 }
 
 impl State {
-    /// What answers a request for the Secret `last`, or for one to be made.
+    /// Creates a Secret or reads the one named `last`, and returns the status and body of the response.
     fn secret(&mut self, method: &str, last: &str, body: &[u8]) -> Result<(u16, Value)> {
         let failure = |code: u16, reason: &str, message: &str| {
             (code, json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message}))
@@ -200,7 +199,7 @@ fn send(stream: &mut TcpStream, code: u16, answer: &Value) -> Result<()> {
     Ok(stream.write_all((head + &body).as_bytes())?)
 }
 
-/// Sends what came between the list and this, and has the rest sent when it comes.
+/// Sends the objects added since the requested resource version, and registers the stream for later ones.
 fn watch(mut stream: TcpStream, state: &mut State, kind: &'static str, query: &str) -> Result<()> {
     write!(stream, "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n")?;
     let since = query.split("resourceVersion=").nth(1).and_then(|rest| rest.split('&').next());

@@ -1,14 +1,34 @@
-//! A function of the test's own: keeps every byte that it gets and answers with exact ones.
+//! A scripted function that records every byte that it receives and responds with exact bytes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::gateway::loopback;
-use crate::http1::header;
+use crate::http1::{eventually, header};
+use crate::ports::loopback;
+
+/// Deadline for expected requests to arrive on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Blocks threads until it is opened. Clones share their state.
+#[derive(Clone, Default)]
+pub struct Latch(Arc<OnceLock<()>>);
+
+impl Latch {
+    /// Releases all current and future waiters.
+    pub fn open(&self) {
+        self.0.get_or_init(|| ());
+    }
+
+    /// Blocks until the latch is open.
+    pub fn wait(&self) {
+        self.0.wait();
+    }
+}
 
 /// A server on a port of its own. Its threads end with the test's process.
 pub struct Backend {
@@ -23,16 +43,16 @@ struct Shared {
     requests: Mutex<Vec<Request>>,
 }
 
-/// What came on a connection.
+/// A recorded request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// Request line and headers as they came, with the empty line.
     pub head: String,
-    /// As it came, with its chunk sizes.
+    /// Raw body, including any chunk framing.
     pub body: Vec<u8>,
     /// Connections are counted from 1.
     pub connection: usize,
-    /// False: the connection ended within it.
+    /// Is false if the connection closed before the request was complete.
     pub is_whole: bool,
 }
 
@@ -50,11 +70,11 @@ impl Request {
     }
 }
 
-/// What to do once a request has come.
+/// A script's response to a request.
 pub enum Reply {
-    /// These bytes; the connection stays.
+    /// Sends the bytes and keeps the connection open.
     Keep(Vec<u8>),
-    /// These bytes; the connection is closed.
+    /// Sends the bytes and closes the connection.
     Close(Vec<u8>),
 }
 
@@ -71,6 +91,17 @@ impl Backend {
     /// Answers each request, on whatever connection, by `script`.
     pub fn start(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Result<Self> {
         Self::start_at(loopback(0), script)
+    }
+
+    /// Starts a function that holds its responses, `200 done`, until the returned latch is opened.
+    pub fn blocked() -> Result<(Self, Latch)> {
+        let latch = Latch::default();
+        let awaited = latch.clone();
+        let backend = Self::start(move |_| {
+            awaited.wait();
+            ok("done")
+        })?;
+        Ok((backend, latch))
     }
 
     pub fn start_at(address: SocketAddr, script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Result<Self> {
@@ -115,18 +146,26 @@ impl Backend {
         Ok(Self { address, shared })
     }
 
-    /// Connections so far.
+    /// Returns the number of accepted connections.
     pub fn accepted(&self) -> usize {
         self.shared.accepted.load(Ordering::SeqCst)
     }
 
-    /// Connections that are closed on this side.
+    /// Returns the number of connections that this side has closed.
     pub fn closed(&self) -> usize {
         self.shared.closed.load(Ordering::SeqCst)
     }
 
     pub fn requests(&self) -> Vec<Request> {
         self.shared.requests().clone()
+    }
+
+    /// Waits until at least `count` requests have arrived, and returns all of them.
+    pub fn wait_for_requests(&self, count: usize) -> Result<Vec<Request>> {
+        eventually(&format!("{count} requests"), TIMEOUT, || {
+            let requests = self.shared.requests();
+            Ok((requests.len() >= count).then(|| requests.clone()))
+        })
     }
 
     pub fn forget(&self) {
@@ -186,7 +225,7 @@ fn read_request(reader: &mut impl BufRead, request: &mut Request) -> Result<()> 
     Ok(())
 }
 
-/// Chunk by chunk, with the trailers.
+/// Reads a chunked body, including its framing and trailers.
 fn read_chunks(reader: &mut impl BufRead, body: &mut Vec<u8>) -> Result<()> {
     let line = |body: &mut Vec<u8>, reader: &mut dyn BufRead| -> Result<String> {
         let begin = body.len();

@@ -1,4 +1,4 @@
-//! A Chromium without a window, driven over a pipe (Chrome DevTools Protocol): JSON messages that end with a zero byte.
+//! Headless Chromium, driven over a pipe with the Chrome DevTools Protocol (NUL-terminated JSON messages).
 
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, Write};
@@ -13,21 +13,21 @@ use serde_json::{Value, json};
 use crate::http1::eventually;
 use crate::process::Scratch;
 
-/// Names of the program, in the order in which they are tried.
-const PROGRAMS: &[&str] = &["chromium", "chromium-browser", "google-chrome"];
-/// For an answer of the browser, and for something to appear, on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Names of the browser's binary, in order of preference.
+const BINARIES: &[&str] = &["chromium", "chromium-browser", "google-chrome"];
+/// Timeout for a response of the browser, and for an element to appear, on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// One page. Dropping it ends the browser.
 pub struct Browser {
     process: Child,
     input: ChildStdin,
     messages: Receiver<Value>,
-    /// The page, once it is there.
+    /// DevTools session of the page, once it is attached.
     session: Option<String>,
     last_id: u64,
     events: Vec<Value>,
-    // After the process, which writes into it.
+    // Dropped after the process, which writes into it.
     _profile: Scratch,
 }
 
@@ -39,19 +39,23 @@ pub struct Screen {
     pub is_dark: bool,
 }
 
+/// Finds the browser's binary in `PATH`.
+///
 /// # Errors
 /// When there is no browser; the message says how to install one.
 pub fn find() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    let found = PROGRAMS.iter().find_map(|name| dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()));
+    let found = BINARIES.iter().find_map(|name| dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()));
     found.context("there is no Chromium: run cargo xtask tools as root, or install the package chromium")
 }
 
 impl Browser {
+    /// Starts the browser with an empty profile and a blank page.
+    ///
     /// # Errors
     /// When the browser cannot be started.
-    pub fn start(program: &Path) -> Result<Self> {
+    pub fn start(binary: &Path) -> Result<Self> {
         let profile = Scratch::new("browser")?;
         // The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its sandbox, and it only
         // opens our own pages.
@@ -59,7 +63,7 @@ impl Browser {
                       --no-first-run --disable-background-networking --remote-debugging-pipe --user-data-dir=\"$1\" \
                       about:blank 3<&0 4>&1 0</dev/null 1>&2";
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", script]).arg(program).arg(profile.path());
+        command.args(["-c", script]).arg(binary).arg(profile.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = command.spawn().context("cannot start the browser")?;
         let input = process.stdin.take().context("stdin is piped")?;
@@ -175,6 +179,8 @@ impl Browser {
         self.call("Input.insertText", &json!({ "text": text })).map(drop)
     }
 
+    /// Emulates a screen size and colour scheme.
+    ///
     /// # Errors
     /// When the browser refuses.
     pub fn set_screen(&mut self, Screen { width, height, is_dark }: Screen) -> Result<()> {
@@ -187,18 +193,18 @@ impl Browser {
         self.call("Emulation.setEmulatedMedia", &features).map(drop)
     }
 
-    /// A picture of the page as WebP.
+    /// Takes a screenshot in WebP format.
     ///
     /// # Errors
     /// When the browser refuses.
-    pub fn picture(&mut self) -> Result<Vec<u8>> {
+    pub fn screenshot(&mut self) -> Result<Vec<u8>> {
         let answer = self.call("Page.captureScreenshot", &json!({ "format": "webp", "quality": 90 }))?;
         decode_base64(answer["data"].as_str().context("no picture")?)
     }
 
-    /// What the browser has reported since the last time: messages on the console, failed scripts, violations of the
-    /// page's policy, and requests to other servers than `own`.
-    pub fn complaints(&mut self, own: &str) -> Vec<String> {
+    /// Returns the problems since the last call: console messages, script errors, Content Security Policy violations,
+    /// and requests to origins other than `own`.
+    pub fn problems(&mut self, own: &str) -> Vec<String> {
         let describe = |event: &Value| {
             let parameters = &event["params"];
             match event["method"].as_str()? {
@@ -236,8 +242,8 @@ fn decode_base64(text: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
     for group in text.trim_end_matches('=').as_bytes().chunks(4) {
         let mut bits = 0;
-        for place in 0..4 {
-            bits = bits << 6 | u32::from(group.get(place).map_or(Ok(0), |byte| digit(*byte))?);
+        for position in 0..4 {
+            bits = bits << 6 | u32::from(group.get(position).map_or(Ok(0), |byte| digit(*byte))?);
         }
         bytes.extend(&bits.to_be_bytes()[1..group.len()]);
     }

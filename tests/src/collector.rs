@@ -10,17 +10,19 @@ use crate::gateway::{claim_ports, loopback};
 use crate::process::{Scratch, Server, Signal};
 use crate::tools;
 
-/// Dropping it kills the process.
+/// A running collector. Dropping it kills the process.
 pub struct Collector {
     pub grpc: SocketAddr,
     pub http: SocketAddr,
     server: Option<Server>,
     scratch: Scratch,
-    /// Each process has a file of its own.
+    /// Number of starts; each process writes its own file.
     starts: usize,
 }
 
 impl Collector {
+    /// Starts a collector that accepts OTLP over gRPC and HTTP.
+    ///
     /// # Errors
     /// When it is not installed, or does not start.
     pub fn start() -> Result<Self> {
@@ -31,7 +33,7 @@ impl Collector {
         Ok(collector)
     }
 
-    /// The process accepts connections, but does nothing else until it is killed.
+    /// Sends SIGSTOP: the kernel still accepts connections, but the collector no longer responds.
     pub fn freeze(&self) -> Result<()> {
         self.server.as_ref().context("it is stopped")?.signal(Signal::STOP)
     }
@@ -69,7 +71,7 @@ impl Collector {
         self.scratch.path().join(format!("telemetry-{start}.json"))
     }
 
-    /// Everything of one kind: `resourceSpans`, `scopeSpans` and `spans`, for example.
+    /// Returns all items below three nested keys, such as `resourceSpans`, `scopeSpans` and `spans`.
     fn all(&self, [resource, scope, items]: [&str; 3]) -> Vec<Value> {
         let files = (1..=self.starts).filter_map(|start| std::fs::read_to_string(self.output(start)).ok());
         let take = |value: &mut Value, name: &str| match value[name].take() {

@@ -1,4 +1,4 @@
-//! Boots other kernels than this machine's in an emulator.
+//! Boots other Linux kernels in QEMU.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,10 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::process::{Scratch, run};
+use crate::tools::kernels;
 
-/// To boot and to do its work; without hardware's help, and beside other tests.
-const TIMEOUT: Duration = Duration::from_secs(180);
-/// Begins the script that is the first process.
+/// Default time limit for booting and running a script, without hardware acceleration and beside other tests.
+const TIMEOUT: Duration = Duration::from_secs(1200);
+/// First lines of the init script.
 const MOUNTS: &str = "#!/bin/busybox sh
 /bin/busybox mount -t proc proc /proc
 /bin/busybox mount -t sysfs sys /sys
@@ -21,19 +22,24 @@ const MOUNTS: &str = "#!/bin/busybox sh
 /bin/busybox mount -t bpf bpf /sys/fs/bpf
 ";
 
-/// Says what is missing.
-pub fn check() -> Result<()> {
-    for (program, package) in
+/// Returns the image of the kernel series `version`, for example `6.1`.
+///
+/// # Errors
+/// Fails if a kernel or a tool needed to boot it is not installed.
+pub fn kernel(version: &str) -> Result<PathBuf> {
+    for (binary, package) in
         [("qemu-system-x86_64", "qemu-system-x86"), ("busybox", "busybox-static"), ("cpio", "cpio")]
     {
         let paths = std::env::var_os("PATH").unwrap_or_default();
-        let is_there = std::env::split_paths(&paths).any(|dir| dir.join(program).is_file());
-        ensure!(is_there, "{program} is missing: install {package}");
+        let is_there = std::env::split_paths(&paths).any(|dir| dir.join(binary).is_file());
+        ensure!(is_there, "{binary} is missing: install {package}");
     }
-    Ok(())
+    let prefix = format!("vmlinuz-{version}.");
+    let is_wanted = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
+    kernels()?.into_iter().find(is_wanted).with_context(|| format!("Linux {version} is not installed"))
 }
 
-/// A file system in memory with busybox and some programs.
+/// An emulated machine whose initramfs contains busybox and the added files.
 pub struct Machine {
     scratch: Scratch,
     root: PathBuf,
@@ -42,6 +48,7 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Creates a machine with 1 GiB of memory.
     pub fn new() -> Result<Self> {
         let scratch = Scratch::new("machine")?;
         let root = scratch.path().join("root");
@@ -54,6 +61,7 @@ impl Machine {
         Ok(machine)
     }
 
+    /// Sets the memory in MiB, and the time limit of each boot.
     pub fn with(self, memory_mib: u32, timeout: Duration) -> Self {
         Self { memory_mib, timeout, ..self }
     }
@@ -64,11 +72,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Copies a program with all that it is linked to.
-    pub fn add_program(&self, program: &Path, name: &str) -> Result<()> {
+    /// Copies a binary into `/bin`, together with its shared libraries.
+    pub fn add_binary(&self, binary: &Path, name: &str) -> Result<()> {
         let to = self.root.join("bin").join(name);
-        ensure!(Command::new("strip").arg("-o").arg(to).arg(program).status()?.success(), "strip failed");
-        let linked = String::from_utf8(Command::new("ldd").arg(program).output()?.stdout)?;
+        ensure!(Command::new("strip").arg("-o").arg(to).arg(binary).status()?.success(), "strip failed");
+        let linked = String::from_utf8(Command::new("ldd").arg(binary).output()?.stdout)?;
         for library in linked.split_whitespace().filter(|word| word.starts_with('/')) {
             let target = self.root.join(library.trim_start_matches('/'));
             fs::create_dir_all(target.parent().context("a library is in a directory")?)?;
@@ -90,8 +98,8 @@ impl Machine {
         qemu.args(["-accel", "tcg", "-cpu", "Nehalem", "-nographic", "-no-reboot", "-m"]);
         qemu.arg(self.memory_mib.to_string()).arg("-kernel").arg(kernel).arg("-initrd").arg(&image);
         qemu.args(["-append", "console=ttyS0 panic=-1 edd=off nokaslr quiet"]);
-        let (_, said) =
+        let (_, console) =
             run("qemu", &mut qemu, self.timeout, self.scratch.path()).with_context(|| kernel.display().to_string())?;
-        Ok(said)
+        Ok(console)
     }
 }

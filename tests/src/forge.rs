@@ -1,5 +1,5 @@
-//! TCP connections made by hand, with any option in their SYN and any initial sequence number: what a pod with
-//! CAP_NET_RAW can do. IPv4 only.
+//! Forged TCP connections with arbitrary SYN options and initial sequence numbers, as a pod with CAP_NET_RAW can
+//! create them. IPv4 only.
 
 use std::io::Read;
 use std::net::SocketAddrV4;
@@ -13,8 +13,8 @@ const PUSH: u8 = 0x08;
 const ACK: u8 = 0x10;
 
 /// Opens a connection; its SYN has `isn` and, after the maximum segment size, `options`. Returns whether the other end
-/// answered within the timeout; then the handshake is complete. The own kernel, which knows nothing of it, must be kept
-/// from resetting it (a rule that drops what resets).
+/// responded within the timeout, which completes the handshake. The local kernel does not know the connection, so a
+/// firewall rule must drop its resets.
 ///
 /// # Errors
 /// Without CAP_NET_RAW, and when a packet cannot be sent.
@@ -22,8 +22,8 @@ pub fn open(from: SocketAddrV4, to: SocketAddrV4, isn: u32, options: &[u8], time
     exchange(from, to, isn, options, &[], timeout).map(|answer| answer.is_some())
 }
 
-/// Opens a connection likewise, and sends `request` in one segment; returns the first segment of data that comes back,
-/// empty where nothing was sent. Nothing when the other end does not answer the SYN within the timeout, or the request.
+/// Opens a connection like [`open`] and sends `request` in one segment. Returns the first data segment of the response
+/// (empty for an empty request), or `None` after the timeout.
 ///
 /// # Errors
 /// Without CAP_NET_RAW, and when a packet cannot be sent.
@@ -77,7 +77,7 @@ pub fn stray(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Result<()> {
 }
 
 /// A segment that came back.
-struct Answer<'a> {
+struct ReceivedSegment<'a> {
     sequence: u32,
     ack: u32,
     opens: bool,
@@ -85,7 +85,7 @@ struct Answer<'a> {
 }
 
 /// The segment in the packet, when it belongs to our connection.
-fn answer(packet: &[u8], from: SocketAddrV4, to: SocketAddrV4) -> Option<Answer<'_>> {
+fn answer(packet: &[u8], from: SocketAddrV4, to: SocketAddrV4) -> Option<ReceivedSegment<'_>> {
     let header = usize::from(packet.first()? & 0x0F) * 4;
     let source = packet.get(12..16)?;
     let tcp = packet.get(header..)?;
@@ -94,10 +94,10 @@ fn answer(packet: &[u8], from: SocketAddrV4, to: SocketAddrV4) -> Option<Answer<
     let opens = tcp.get(13)? & (SYN | ACK) == SYN | ACK;
     let data = tcp.get(usize::from(tcp.get(12)? >> 4) * 4..)?;
     let ours = source == to.ip().octets() && tcp[..4] == ports;
-    ours.then_some(Answer { sequence: word(4)?, ack: word(8)?, opens, data })
+    ours.then_some(ReceivedSegment { sequence: word(4)?, ack: word(8)?, opens, data })
 }
 
-/// `numbers`: the segment's own sequence number and the one that it acknowledges.
+/// Builds a TCP segment with the given sequence and acknowledgment numbers.
 fn segment(
     from: SocketAddrV4,
     to: SocketAddrV4,
@@ -124,7 +124,7 @@ fn segment(
     tcp
 }
 
-/// Over the pseudo-header and the segment (RFC 9293, section 3.1).
+/// Computes the checksum of the pseudo-header and the segment (RFC 9293, section 3.1).
 fn checksum(from: SocketAddrV4, to: SocketAddrV4, tcp: &[u8]) -> u16 {
     let len = u16::try_from(tcp.len()).expect("a segment is short");
     let pseudo = [&from.ip().octets()[..], &to.ip().octets(), &[0, 6], &len.to_be_bytes()].concat();
@@ -136,13 +136,13 @@ fn checksum(from: SocketAddrV4, to: SocketAddrV4, tcp: &[u8]) -> u16 {
     !u16::try_from(sum).expect("the carries are added")
 }
 
-/// As hexadecimal digits.
+/// Encodes bytes as hexadecimal digits.
 #[must_use]
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// From hexadecimal digits; `-` is nothing.
+/// Decodes hexadecimal digits; `-` stands for no bytes.
 #[must_use]
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let text = if text == "-" { "" } else { text };
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hexadecimal_goes_there_and_back() {
+    fn hexadecimal_round_trips() {
         assert_eq!(to_hex(&[0, 0xAB, 16]), "00ab10");
         assert_eq!(from_hex("00ab10"), Some(vec![0, 0xAB, 16]));
         assert_eq!(from_hex("-"), Some(vec![]));
@@ -165,9 +165,9 @@ mod tests {
         assert_eq!(from_hex("zz"), None);
     }
 
-    /// A segment with its own checksum adds up to none.
+    /// The checksum of a segment that contains its checksum is zero.
     #[test]
-    fn the_checksum_closes() {
+    fn segments_have_a_valid_checksum() {
         let (from, to) = ("10.1.2.3:40000".parse().unwrap(), "10.1.2.4:80".parse().unwrap());
         let tcp = segment(from, to, [0x0102_0304, 0], SYN, &[254, 6, 0x5F, 0xA5, 1, 2], &[]);
         assert_eq!((tcp.len(), tcp[12] >> 4), (28, 7));

@@ -1,50 +1,48 @@
-//! Starts gateways, each for one test, and reads what they say of themselves.
+//! Starts a gateway for one test, and reads its log, metrics and resource usage.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::http1 as client;
+pub use crate::ports::{claim_ports, loopback};
 use crate::process::{Scratch, Server, Signal};
 use crate::{metrics, tools};
 
-/// Ports that the system does not give to others by itself: below Linux's range for "any".
-const PORTS: std::ops::Range<u16> = 10_000..30_000;
-/// What one local gateway takes at most: those of up to three nodes, and of its functions' processes.
+/// Number of ports that a local gateway needs for up to three nodes and its functions' processes.
 const LOCAL_PORTS: u16 = 24;
 
 /// `Host` names that the suites send; a local gateway rejects all others.
 const HOSTS: &str = "[gateway, h, jobs, compat]";
 
-/// `false`: the gateways serve all calls with hyper.
+/// Environment variable that disables the fast path of all gateways when it is `false`.
 const DIRECT_CALLS: &str = "SLIMFAAS_DIRECT_CALLS";
 
-/// Timeout for a local gateway to become ready, on a busy machine.
-const READY: Duration = Duration::from_secs(30);
+/// Deadline for a gateway to reach an expected state on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running gateway with its own directory. Dropping it kills the gateway and the processes that it started.
 pub struct Gateway {
     pub address: SocketAddr,
-    /// The port for people.
+    /// Address of the dashboard.
     pub dashboard: SocketAddr,
     server: Server,
     command: Command,
-    // After the server, which writes into it.
+    // Dropped after the server, which writes into it.
     scratch: Scratch,
 }
 
-/// Functions that run elsewhere, at the addresses that they name.
+/// Builder of a gateway whose functions run at fixed addresses.
 #[derive(Default)]
 pub struct Fixed<'a> {
     functions: Vec<Value>,
     environment: Vec<(&'a str, String)>,
     files: Option<u32>,
-    program: Option<&'a Path>,
+    binary: Option<&'a Path>,
 }
 
 impl<'a> Fixed<'a> {
@@ -67,15 +65,15 @@ impl<'a> Fixed<'a> {
         self
     }
 
-    /// File descriptors that the process may have at once.
+    /// Limits the number of open file descriptors.
     pub fn files(mut self, limit: u32) -> Self {
         self.files = Some(limit);
         self
     }
 
-    /// Instead of the gateway itself.
-    pub fn program(mut self, program: &'a str) -> Self {
-        self.program = Some(Path::new(program));
+    /// Runs another binary instead of `slimfaas`.
+    pub fn binary(mut self, binary: &'a str) -> Self {
+        self.binary = Some(Path::new(binary));
         self
     }
 
@@ -83,14 +81,21 @@ impl<'a> Fixed<'a> {
         self.start_on(&[])
     }
 
-    /// Listens on these ports too.
+    /// Starts the gateway and waits until it is ready, which includes the election of its store's leader.
+    pub fn start_ready(self) -> Result<Gateway> {
+        let gateway = self.start()?;
+        gateway.wait_until_ready()?;
+        Ok(gateway)
+    }
+
+    /// Starts the gateway with additional listening ports.
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
         let address = loopback(claim_ports(1)?);
-        let mut command = self.program.map_or_else(gateway_command, |program| Ok(clean_command(program)))?;
+        let mut command = self.binary.map_or_else(gateway_command, |binary| Ok(clean_command(binary)))?;
         if let Some(files) = self.files {
-            let program = std::mem::replace(&mut command, Command::new("/bin/sh"));
+            let binary = std::mem::replace(&mut command, Command::new("/bin/sh"));
             command.env_clear().env("NO_COLOR", "1");
-            command.args(["-c", "ulimit -n \"$0\" && exec \"$@\"", &files.to_string()]).arg(program.get_program());
+            command.args(["-c", "ulimit -n \"$0\" && exec \"$@\"", &files.to_string()]).arg(binary.get_program());
         }
         command.arg("gateway");
         command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": self.functions }).to_string());
@@ -102,7 +107,7 @@ impl<'a> Fixed<'a> {
 }
 
 impl Gateway {
-    /// `slimfaas local up` with `functions`, the part of a manifest below that key.
+    /// Runs `slimfaas local up` with `functions`, the part of a manifest below that key.
     pub fn local(functions: &str) -> Result<Self> {
         Self::local_with(functions, &[])
     }
@@ -112,12 +117,12 @@ impl Gateway {
         Self::local_manifest(&manifest, environment)
     }
 
-    /// A whole manifest, whose ports are replaced by free ones.
+    /// Runs a complete manifest, with its ports replaced by free ones.
     pub fn local_manifest(manifest: &str, environment: &[(&str, &str)]) -> Result<Self> {
         Self::local_manifest_on(manifest, environment, LOCAL_PORTS)
     }
 
-    /// The same with so many ports, of which all but 7 are for the processes of functions.
+    /// Runs a complete manifest on `ports` free ports, of which all but 7 are for the functions' processes.
     pub fn local_manifest_on(manifest: &str, environment: &[(&str, &str)], ports: u16) -> Result<Self> {
         let first = claim_ports(ports)?;
         let scratch = Scratch::new("local")?;
@@ -133,8 +138,7 @@ impl Gateway {
         command.args(["local", "up", "-f"]).arg(&base).arg("-f").arg(&overlay_file).current_dir(scratch.path());
         command.envs(environment.iter().copied());
         let gateway = Self::start(&mut command, loopback(node), scratch)?;
-        // It listens a moment before its store has elected itself.
-        client::eventually("ready", READY, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+        gateway.wait_until_ready()?;
         Ok(gateway)
     }
 
@@ -149,15 +153,57 @@ impl Gateway {
         Ok(Self { address, dashboard, server, command, scratch })
     }
 
-    /// `kill -9`, and another process with the same files.
+    /// Sends SIGKILL and starts another process with the same ports and files.
     pub fn restart(&mut self) -> Result<()> {
         self.server.signal(Signal::KILL)?;
-        self.server.wait(READY)?;
+        self.server.wait(TIMEOUT)?;
         self.server = Server::start("gateway", &mut self.command, self.address, self.scratch.path())?;
-        client::eventually("ready", READY, || Ok((self.get("/ready")?.status == 200).then_some(())))
+        self.wait_until_ready()
     }
 
-    /// The other port of a local gateway.
+    /// Waits until `/ready` succeeds. A gateway listens before its store has a leader.
+    pub fn wait_until_ready(&self) -> Result<()> {
+        client::eventually("ready", TIMEOUT, || Ok((self.get("/ready")?.status == 200).then_some(())))
+            .with_context(|| self.log())
+    }
+
+    /// Waits until the shutdown has begun: `/ready` fails, or the port is closed.
+    pub fn wait_until_draining(&self) -> Result<()> {
+        let is_ready = || self.get("/ready").is_ok_and(|answer| answer.status == 200);
+        client::eventually("draining", TIMEOUT, || Ok((!is_ready()).then_some(())))
+    }
+
+    /// Waits until [`Self::metric`] returns `expected`. Metrics may be updated after the client has its response.
+    pub fn wait_for_metric(&self, name: &str, labels: &[&str], expected: u64) -> Result<()> {
+        let mut last = 0;
+        let reached = client::eventually(&format!("{name}{labels:?} = {expected}"), TIMEOUT, || {
+            last = self.metric(name, labels)?;
+            Ok((last == expected).then_some(()))
+        });
+        reached.with_context(|| format!("the last value of {name} was {last}"))
+    }
+
+    /// Waits until the log contains `text`.
+    pub fn wait_for_log(&self, text: &str) -> Result<()> {
+        client::eventually(text, TIMEOUT, || Ok(self.log().contains(text).then_some(()))).with_context(|| self.log())
+    }
+
+    /// Starts a long call of an example function, which stays awake until the returned connection is dropped.
+    pub fn keep_awake(&self, function: &str) -> Result<client::Connection> {
+        let mut connection = client::Connection::open(self.address)?;
+        connection
+            .send(format!("GET /function/{function}/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+        let head = connection.head()?;
+        ensure!(client::status_of(&head)? == 200, "{head}");
+        Ok(connection)
+    }
+
+    /// Fails if the process has exited.
+    pub fn check_alive(&mut self) -> Result<()> {
+        self.server.check_alive()
+    }
+
+    /// Returns the address of a local gateway's `entrypointPort`.
     pub fn entrypoint(&self) -> SocketAddr {
         loopback(self.address.port() - 1)
     }
@@ -174,7 +220,7 @@ impl Gateway {
         self.server.pid()
     }
 
-    /// SIGTERM, and the process's end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> Result<ExitStatus> {
         self.server.terminate(Duration::from_secs(60))
     }
@@ -193,7 +239,7 @@ impl Gateway {
         metrics::sum(&self.get("/metrics")?.text(), name, labels)
     }
 
-    /// The most memory that the process has had, in KiB.
+    /// Returns the peak resident memory of the process, in KiB.
     pub fn peak_memory(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
@@ -205,7 +251,7 @@ impl Gateway {
         Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
     }
 
-    /// CPU time that the process's threads have had. Threads that have ended do not count.
+    /// Returns the CPU time of the process, excluding threads that have exited.
     pub fn cpu_time(&self) -> Result<Duration> {
         let mut nanos = 0;
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.pid()))? {
@@ -216,38 +262,18 @@ impl Gateway {
     }
 }
 
-/// The gateway, without configuration from the environment of the test run.
+/// Returns a command for the gateway that inherits no environment variables.
 fn gateway_command() -> Result<Command> {
     Ok(clean_command(&tools::gateway_binary()?))
 }
 
-fn clean_command(program: &Path) -> Command {
-    let mut command = Command::new(program);
+fn clean_command(binary: &Path) -> Command {
+    let mut command = Command::new(binary);
     command.env_clear().env("NO_COLOR", "1");
     command
 }
 
-pub fn loopback(port: u16) -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
-}
-
-/// Reserves `count` consecutive ports within this process; returns the first.
-pub fn claim_ports(count: u16) -> Result<u16> {
-    static CLAIMED: AtomicU16 = AtomicU16::new(0);
-    // Another run of the tests begins elsewhere.
-    let begin = u16::try_from(std::process::id() % 100)? * 100;
-    let size = PORTS.end - PORTS.start;
-    for _ in 0..size / count {
-        let offset = (begin + CLAIMED.fetch_add(count, Ordering::Relaxed)) % (size - count);
-        let first = PORTS.start + offset;
-        if (first..first + count).all(|port| TcpListener::bind(loopback(port)).is_ok()) {
-            return Ok(first);
-        }
-    }
-    anyhow::bail!("no {count} free ports in a row in {PORTS:?}")
-}
-
-/// One example function as a process of the test.
+/// Starts the example function as a child of the test.
 pub fn start_example(name: &str) -> Result<(Server, Scratch)> {
     let address = loopback(claim_ports(1)?);
     let scratch = Scratch::new("example")?;

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use socket2::{Domain, Socket, Type};
 
-/// For one read or write; longer than anything that a test waits for.
+/// Timeout for one read or write.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at what only polling shows.
-const POLL: Duration = Duration::from_millis(10);
+/// Initial poll interval of [`eventually`].
+const POLL_MIN: Duration = Duration::from_millis(10);
+/// Poll interval that long waits back off to, which leaves the CPU to other tests.
+const POLL_MAX: Duration = Duration::from_millis(100);
 
 /// One connection to the gateway.
 pub struct Connection {
@@ -37,7 +39,7 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// All bytes, but for when they were sent.
+    /// Returns the whole response with the value of `date` removed.
     pub fn without_date(&self) -> String {
         let lines = self.head.split_inclusive("\r\n");
         let head: String = lines.map(|line| if line.starts_with("date: ") { "date: \r\n" } else { line }).collect();
@@ -56,7 +58,7 @@ impl Connection {
         Self::open_within(address, TIMEOUT)
     }
 
-    /// `timeout` is also that of each read and write.
+    /// Connects with `timeout`, which also applies to each read and write.
     pub fn open_within(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout).context("the gateway takes no connection")?;
         stream.set_nodelay(true)?;
@@ -65,7 +67,7 @@ impl Connection {
         Ok(Self { reader: BufReader::new(stream) })
     }
 
-    /// As a client with another address of this machine, such as 127.0.0.2.
+    /// Connects from another address of this machine, such as 127.0.0.2.
     pub fn open_from(client: IpAddr, address: SocketAddr) -> Result<Self> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.bind(&SocketAddr::new(client, 0).into())?;
@@ -142,21 +144,21 @@ impl Connection {
         Ok(line.trim_end_matches(['\r', '\n']).to_owned())
     }
 
-    /// Exactly this many bytes.
+    /// Reads exactly `count` bytes.
     pub fn bytes(&mut self, count: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; count];
         self.reader.read_exact(&mut bytes).context("the connection ended early")?;
         Ok(bytes)
     }
 
-    /// Reads and forgets exactly this many bytes.
+    /// Reads and discards exactly `count` bytes.
     pub fn skip(&mut self, count: u64) -> Result<()> {
         let skipped = std::io::copy(&mut self.reader.by_ref().take(count), &mut std::io::sink())?;
         ensure!(skipped == count, "{skipped} bytes instead of {count}");
         Ok(())
     }
 
-    /// Everything until the gateway closes the connection; a reset is a close.
+    /// Reads until the gateway closes or resets the connection.
     pub fn rest(&mut self) -> Result<Vec<u8>> {
         let mut rest = Vec::new();
         match self.reader.read_to_end(&mut rest) {
@@ -191,23 +193,23 @@ pub fn post(address: SocketAddr, target: &str, body: &[u8]) -> Result<Answer> {
     connection.answer()
 }
 
-/// These bytes on a connection of their own, and what answers them.
+/// Sends `bytes` on a new connection and reads one response.
 pub fn request(address: SocketAddr, bytes: &str) -> Result<Answer> {
     let mut connection = Connection::open(address)?;
     connection.send(bytes)?;
     connection.answer()
 }
 
-/// Waits until `look` finds something.
-pub fn eventually<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let deadline = Instant::now() + limit;
+/// Calls `poll` until it returns a value or an error, or `limit` has elapsed. `what` names the awaited state.
+pub fn eventually<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let start = Instant::now();
     loop {
-        if let Some(found) = look()? {
+        if let Some(found) = poll()? {
             return Ok(found);
         }
-        if Instant::now() > deadline {
-            bail!("within {} s: not {what}", limit.as_secs());
+        if start.elapsed() > limit {
+            bail!("timed out after {} s waiting for: {what}", limit.as_secs());
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep((start.elapsed() / 10).clamp(POLL_MIN, POLL_MAX));
     }
 }

@@ -9,24 +9,24 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::run;
 
-/// For all cases together; each has two seconds of its own.
+/// Timeout for the whole run; each case has two seconds.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What a run found.
+/// Result of one h2spec run.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
     pub passed: u32,
     pub skipped: u32,
     /// The failed cases, as h2spec names them within their section.
     pub failed: Vec<String>,
-    /// All that h2spec said, with what was expected and what came.
+    /// Complete output of h2spec.
     pub text: String,
 }
 
 /// Runs every generic, HTTP/2 and HPACK case of `h2spec` against `path` of the cleartext server at `server`.
 ///
 /// # Errors
-/// When h2spec does not come to its end.
+/// When h2spec does not finish.
 pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Result<Report> {
     let mut command = Command::new(h2spec);
     command.args(["generic", "http2", "hpack", "--timeout", "2", "--path", path]);

@@ -1,4 +1,4 @@
-//! A broker of Kafka for one test, and the connector `slimfaas-kafka`.
+//! A Kafka broker for one test, and the Kafka connector.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,34 +14,38 @@ use crate::gateway::{claim_ports, loopback};
 use crate::process::{Scratch, Server, Signal, run};
 use crate::{http1, metrics, tools};
 
-/// For one of Kafka's own tools, each of which starts a Java machine.
+/// JVM options for short-lived processes, which spend more CPU time on optimizing and concurrent GC than they gain.
+const JVM_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
+/// Timeout for one of Kafka's tools, each of which starts a JVM.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Any one that has the right form.
+/// An arbitrary, well-formed cluster id.
 const CLUSTER_ID: &str = "MkU3OEVBNTcwNTJENDM2Qg";
 
 /// Broker and controller in one process. Dropping it kills it.
 pub struct Broker {
-    /// Without authentication; its clients may do everything.
+    /// Listener without authentication or authorization.
     pub address: SocketAddr,
-    /// With SCRAM-SHA-256. Its users have no permissions at first.
+    /// Listener with SCRAM-SHA-256, whose users have no permissions at first.
     pub secure: SocketAddr,
-    program: PathBuf,
+    binary: PathBuf,
     server: Option<Server>,
     scratch: Scratch,
 }
 
 impl Broker {
+    /// Starts a broker without topics.
+    ///
     /// # Errors
-    /// When Kafka is not installed; the message says how to install it.
+    /// Fails if Kafka is not installed; the message says how to install it.
     pub fn start() -> Result<Self> {
         let broker = Self::prepare()?;
         broker.started()
     }
 
-    /// One that does not run yet.
+    /// Configures a broker and formats its storage, without starting it.
     pub fn prepare() -> Result<Self> {
-        let program = tools::find("kafka")?;
+        let binary = tools::find("kafka")?;
         let first = claim_ports(3)?;
         let [address, secure, controller] = [0, 1, 2].map(|offset| loopback(first + offset));
         let scratch = Scratch::new("kafka")?;
@@ -62,11 +66,12 @@ impl Broker {
             scratch.path().join("data").display(),
         );
         std::fs::write(scratch.path().join("server.properties"), properties)?;
-        let broker = Self { address, secure, program, server: None, scratch };
+        let broker = Self { address, secure, binary, server: None, scratch };
         broker.tool("kafka.tools.StorageTool", &["format", "-t", CLUSTER_ID, "-c", &broker.properties()])?;
         Ok(broker)
     }
 
+    /// Starts a prepared broker.
     pub fn started(mut self) -> Result<Self> {
         self.run()?;
         Ok(self)
@@ -79,7 +84,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Stops it in order, and starts it again with the same files.
+    /// Stops the broker gracefully and starts it again with the same files.
     pub fn restart(&mut self) -> Result<()> {
         let mut server = self.server.take().context("the broker does not run")?;
         server.signal(Signal::TERM)?;
@@ -92,15 +97,15 @@ impl Broker {
     }
 
     fn command(&self, options: &str) -> Command {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         // Without a console log, and without logs in the directory of the test run.
-        command.env("KAFKA_OPTS", options).current_dir(self.scratch.path());
+        command.env("KAFKA_OPTS", format!("{JVM_OPTIONS} {options}")).current_dir(self.scratch.path());
         command
     }
 
     /// Runs one of Kafka's tools by the name of its class; returns its output.
     pub fn tool(&self, class: &str, arguments: &[&str]) -> Result<String> {
-        let mut command = self.command("-Xmx256m -XX:TieredStopAtLevel=1");
+        let mut command = self.command("-Xmx256m");
         command.arg(class).args(arguments);
         let (succeeded, text) = run("tool", &mut command, TOOL_TIMEOUT, self.scratch.path())?;
         ensure!(succeeded, "{class} {arguments:?}: {text}");
@@ -113,12 +118,12 @@ impl Broker {
         self.tool("org.apache.kafka.tools.TopicCommand", &create).map(drop)
     }
 
-    /// A process that writes records to a topic for as long as it runs.
+    /// Starts a console producer for a topic.
     pub fn producer(&self, topic: &str) -> Result<Producer> {
         self.producer_with(topic, &[])
     }
 
-    /// `more`: further arguments of Kafka's console producer.
+    /// Starts a console producer with the additional arguments `more`.
     pub fn producer_with(&self, topic: &str, more: &[&str]) -> Result<Producer> {
         let mut command = self.command("-Xmx256m");
         command.args(["org.apache.kafka.tools.ConsoleProducer", "--bootstrap-server", &self.address.to_string()]);
@@ -138,7 +143,7 @@ impl Broker {
         producer.finish()
     }
 
-    /// The number of records in each partition of a topic.
+    /// Returns the number of records in each partition of a topic.
     pub fn ends(&self, topic: &str) -> Result<BTreeMap<i32, i64>> {
         let (server, class) = (self.address.to_string(), "org.apache.kafka.tools.GetOffsetShell");
         let text = self.tool(class, &["--bootstrap-server", &server, "--topic", topic])?;
@@ -157,7 +162,7 @@ impl Broker {
         .map(drop)
     }
 
-    /// `change`: `--add` or `--remove`. `resource`: `--topic` or `--group`, and its name.
+    /// Changes a user's read ACL. `change` is `--add` or `--remove`; `resource` is `--topic` or `--group`, and a name.
     pub fn change_permissions(&self, change: &str, user: &str, resource: [&str; 2]) -> Result<()> {
         let (server, principal) = (self.address.to_string(), format!("User:{user}"));
         let mut arguments = vec!["--bootstrap-server", &server, change, "--allow-principal", &principal];
@@ -203,7 +208,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// With these options, and one binding for each of the others: `Topic=t FunctionName=f`.
+    /// Starts the connector. Each binding is a list of fields, such as `Topic=t FunctionName=f`.
     pub fn start(options: &[(&str, &str)], bindings: &[&str]) -> Result<Self> {
         let address = loopback(claim_ports(1)?);
         let scratch = Scratch::new("connector")?;
@@ -218,7 +223,7 @@ impl Connector {
         Ok(Self { address, server, command, scratch, logs: String::new() })
     }
 
-    /// `kill -9`, and another process.
+    /// Kills the connector with SIGKILL and starts it again.
     pub fn restart(&mut self) -> Result<()> {
         self.server.signal(Signal::KILL)?;
         self.server.wait(STOP_TIMEOUT)?;
@@ -227,12 +232,12 @@ impl Connector {
         Ok(())
     }
 
-    /// SIGTERM, and the process's end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> Result<std::process::ExitStatus> {
         self.server.terminate(STOP_TIMEOUT)
     }
 
-    /// Of all its processes.
+    /// Returns the connector's log across all restarts.
     pub fn log(&self) -> String {
         self.logs.clone() + &self.server.output()
     }
@@ -241,7 +246,7 @@ impl Connector {
         metrics::sum(&http1::get(self.address, "/metrics")?.text(), name, labels)
     }
 
-    /// Its memory in KiB: `VmRSS` now, `VmHWM` at most.
+    /// Returns the connector's memory in KiB: `field` is `VmRSS` (current) or `VmHWM` (peak).
     pub fn memory(&self, field: &str) -> Result<u64> {
         let status = std::fs::read_to_string(Path::new("/proc").join(self.server.pid().to_string()).join("status"))?;
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));

@@ -1,5 +1,5 @@
-//! What the black-box suites share: finding the gateway and the public conformance suites, starting and ending
-//! processes, and skipping aloud. A suite is one file of `tests/`, named for what it needs.
+//! Support for the black-box suites: gateways, scripted functions, clients, conformance tools and reported skips.
+//! Each suite is one file in `tests/`, named for what it needs. Start with [`gateway`], [`backend`] and [`http1`].
 #![expect(
     clippy::disallowed_methods,
     reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
@@ -17,6 +17,7 @@ pub mod http2;
 pub mod kafka;
 pub mod manifests;
 pub mod metrics;
+mod ports;
 pub mod process;
 pub mod random;
 pub mod report;

@@ -1,4 +1,4 @@
-//! What `deploy/` says, rendered without a cluster: by kubectl's kustomize, and by Helm.
+//! Renders the manifests of `deploy/` with kubectl's kustomize and with Helm.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,15 +6,13 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// Override where the programs are.
+use crate::tools;
+
+/// Environment variables that override the paths of the binaries.
 const KUBECTL: &str = "SLIMFAAS_KUBECTL";
 const HELM: &str = "SLIMFAAS_HELM";
-/// Where `cargo xtask cluster` keeps them.
-const CACHE: &str = "SLIMFAAS_KUBE_CACHE";
-const VERSION: &str = "v1.34.2";
-const CACHED_HELM: &str = "helm-v3.19.5";
 
-/// The programs that render manifests.
+/// The binaries that render manifests.
 #[derive(Debug)]
 pub struct Renderer {
     kubectl: PathBuf,
@@ -22,24 +20,32 @@ pub struct Renderer {
 }
 
 impl Renderer {
-    /// # Errors
-    /// When a program is missing; the message says how to get it.
-    pub fn find() -> Result<Self> {
-        Ok(Self { kubectl: program(KUBECTL, "kubectl")?, helm: program(HELM, CACHED_HELM)? })
-    }
-
-    /// The objects of a kustomization, as YAML.
+    /// Finds kubectl and Helm.
     ///
     /// # Errors
-    /// When it does not build.
+    /// Fails if a binary is missing; the message says how to install it.
+    pub fn find() -> Result<Self> {
+        Ok(Self { kubectl: binary(KUBECTL, "kubectl")?, helm: binary(HELM, "helm")? })
+    }
+
+    /// Returns a renderer that uses another Helm binary.
+    #[must_use]
+    pub fn with_helm(&self, helm: PathBuf) -> Self {
+        Self { kubectl: self.kubectl.clone(), helm }
+    }
+
+    /// Renders a kustomization as YAML.
+    ///
+    /// # Errors
+    /// Fails if the kustomization does not build.
     pub fn kustomize(&self, dir: &Path) -> Result<String> {
         output(Command::new(&self.kubectl).arg("kustomize").arg(dir))
     }
 
-    /// What the chart installs, as YAML. `values`: as after `--set`.
+    /// Renders the chart as YAML. Each of `values` is an argument of `--set`.
     ///
     /// # Errors
-    /// When the values are refused, or the chart does not render.
+    /// Fails if the values are rejected or the chart does not render.
     pub fn chart(&self, namespace: &str, values: &[&str]) -> Result<String> {
         let mut command = Command::new(&self.helm);
         command.args(["template", "slimfaas"]).arg(chart()).args(["--namespace", namespace]);
@@ -49,7 +55,7 @@ impl Renderer {
     /// Installs the chart as the release `slimfaas`, or upgrades it, in the cluster of KUBECONFIG; waits for nothing.
     ///
     /// # Errors
-    /// When Helm or the API server refuses.
+    /// Fails if Helm or the API server rejects the release.
     pub fn install(&self, namespace: &str, values: &[&str]) -> Result<()> {
         let mut command = Command::new(&self.helm);
         command.args(["upgrade", "--install", "slimfaas"]).arg(chart()).args(["--namespace", namespace]);
@@ -63,29 +69,24 @@ pub fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the repository").join("deploy")
 }
 
+/// The directory of the Helm chart.
 #[must_use]
 pub fn chart() -> PathBuf {
     deploy().join("helm/slimfaas")
 }
 
-/// The documents of a YAML file.
+/// Parses the non-empty documents of a YAML stream.
 ///
 /// # Errors
-/// When it is no YAML.
+/// Fails if the text is not valid YAML.
 pub fn objects(yaml: &str) -> Result<Vec<Value>> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).context("what was rendered is no YAML")?;
+    let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).context("invalid YAML")?;
     Ok(documents.into_iter().filter(|document| !document.is_null()).collect())
 }
 
-fn program(variable: &str, cached: &str) -> Result<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    if let Some(named) = set(variable) {
-        return Ok(named);
-    }
-    let home = || set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")));
-    let dir = set(CACHE).or_else(|| Some(home()?.join("slimfaas-kube").join(VERSION)));
-    let path = dir.map(|dir| dir.join(cached)).filter(|path| path.is_file());
-    path.with_context(|| format!("{variable} is not set and there is no {cached}: run cargo xtask cluster up"))
+fn binary(variable: &str, name: &str) -> Result<PathBuf> {
+    let named = std::env::var_os(variable).filter(|value| !value.is_empty());
+    named.map_or_else(|| tools::find(name), |path| Ok(path.into()))
 }
 
 fn set<'a>(command: &'a mut Command, values: &[&str]) -> &'a mut Command {
@@ -94,7 +95,7 @@ fn set<'a>(command: &'a mut Command, values: &[&str]) -> &'a mut Command {
 
 fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }

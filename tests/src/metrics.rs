@@ -1,11 +1,11 @@
-//! What a gateway counts, read from its `/metrics`.
+//! Parses the text of a gateway's `/metrics`.
 
 use anyhow::{Context, Result};
 
 /// The sum of a metric's series that have all these labels (`reason="call"`); 0 without any.
 ///
 /// # Errors
-/// When one of them is no whole number.
+/// When a matching value is not an integer.
 pub fn sum(text: &str, name: &str, labels: &[&str]) -> Result<u64> {
     let series = text.lines().filter_map(|line| line.rsplit_once(' '));
     series

@@ -1,7 +1,8 @@
-//! Processes of a test: their output is kept, and they are ended by their own id when the test is over.
+//! Child processes of a test. Their output is captured, and they are killed when the test ends.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,33 +12,42 @@ use anyhow::{Context, Result, ensure};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
-/// For a server to accept connections.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at something that has no way to wake us.
+use crate::ports::{claim_ports, loopback};
+
+/// Timeout for a server to accept connections.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Poll interval for the start and exit of a process.
 const POLL: Duration = Duration::from_millis(10);
 
-/// A loopback address that was free a moment ago.
+/// Reserves a loopback address until this process exits.
 ///
 /// # Errors
 /// When the machine has no free port.
 pub fn free_address() -> Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot bind a loopback port")?;
-    Ok(listener.local_addr()?)
+    claim_ports(1).map(loopback)
 }
 
-/// A directory of one test alone, removed when dropped.
+/// A temporary directory, removed when dropped.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
 impl Scratch {
+    /// Creates an empty directory with `name` in its name.
+    ///
     /// # Errors
     /// When the directory cannot be made.
     pub fn new(name: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let unique = format!("slimfaas-{name}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(unique);
-        std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        Ok(Self(path))
+        loop {
+            let unique = format!("slimfaas-{name}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+            let path = std::env::temp_dir().join(unique);
+            match std::fs::create_dir(&path) {
+                Ok(()) => return Ok(Self(path)),
+                // A killed test with the same process id has left it behind.
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error).with_context(|| format!("cannot create {}", path.display())),
+            }
+        }
     }
 
     #[must_use]
@@ -48,7 +58,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Nothing of a test depends on it, and a second panic would hide the first.
+        // A second panic would hide the first.
         let _left_behind = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -82,6 +92,8 @@ impl Server {
         Ok(server)
     }
 
+    /// Checks that the process is still running.
+    ///
     /// # Errors
     /// When the process has ended.
     pub fn check_alive(&mut self) -> Result<()> {
@@ -104,13 +116,15 @@ impl Server {
         self.wait(timeout)
     }
 
+    /// Sends a signal to the process.
+    ///
     /// # Errors
     /// When the process is gone.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
-    /// `kill -9`: at once, also while it is stopped.
+    /// Sends SIGKILL, which also ends a stopped process, and waits for the exit.
     ///
     /// # Errors
     /// When the system refuses.
@@ -120,7 +134,7 @@ impl Server {
         Ok(())
     }
 
-    /// Waits for the end that the process comes to by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
     /// When it takes longer than `timeout`.
@@ -135,7 +149,7 @@ impl Server {
         }
     }
 
-    /// All that the process has said so far.
+    /// Returns the process's stdout and stderr so far.
     #[must_use]
     pub fn output(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
@@ -144,13 +158,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself, which is all that we want.
+        // The process may have exited already.
         let _ended = self.child.kill();
         let _reaped = self.child.wait();
     }
 }
 
-/// Runs `command` to its end, within `timeout`, and returns whether it succeeded and all that it said.
+/// Runs `command` to completion within `timeout`, and returns whether it succeeded, and its output.
 ///
 /// # Errors
 /// When it cannot be run or takes longer; then it is killed.

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 
-/// Small and reproducible: xorshift.
+/// A seeded xorshift generator.
 pub struct Random {
     pub seed: u64,
     state: u64,
@@ -16,7 +16,7 @@ impl Random {
         Self { seed, state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1 }
     }
 
-    /// With the seed that the environment variable `name` holds, else with another one each second.
+    /// Takes the seed from the environment variable `name`, or else from the current time.
     ///
     /// # Errors
     /// When the variable is not a number.
@@ -28,7 +28,7 @@ impl Random {
         Ok(Self::new(seed))
     }
 
-    /// Below `end`.
+    /// Returns a number in `0..end`.
     pub fn below(&mut self, end: usize) -> usize {
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;

@@ -1,87 +1,91 @@
-//! Where `cargo xtask tools` has put the public conformance suites.
+//! Finds the binaries under test, and the tools that `cargo xtask tools` has installed.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Overrides where the tools are kept.
-const DIR: &str = "SLIMFAAS_TOOLS";
-/// The gateway to test.
+/// Names the gateway to test. The agent and the Kafka connector are expected beside it.
 const BINARY: &str = "SLIMFAAS_BIN";
+/// The Linux versions that tests boot in an emulator.
+const KERNELS: [&str; 4] = ["5.10", "6.1", "6.12", "6.18"];
 
-/// The executable of the suite `name` (`h2spec`; `wstest`, and its function `wsecho`).
+/// Returns the path of the tool `name`, such as `h2spec`: the installed one, or else one on `PATH`.
 ///
 /// # Errors
-/// When it is not installed; the message says how to.
+/// Fails with advice if the tool is not installed.
 pub fn find(name: &str) -> Result<PathBuf> {
-    let path = dir().map(|dir| dir.join("bin").join(name)).filter(|path| path.is_file());
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = dir().map(|dir| dir.join("bin")).into_iter().chain(std::env::split_paths(&search_path));
+    let path = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
     path.with_context(|| format!("{name} is not installed: run cargo xtask tools"))
 }
 
-/// Older kernels to boot.
+/// Returns the kernel images to boot, oldest first.
 ///
 /// # Errors
-/// When there is none; the message says how to get some.
+/// Fails with advice if any of them is missing.
 pub fn kernels() -> Result<Vec<PathBuf>> {
-    let dir = dir().context("set HOME")?.join("kernels");
-    let listed = std::fs::read_dir(&dir).into_iter().flatten().flatten();
-    let kernels = listed.filter(|entry| entry.file_name().to_string_lossy().starts_with("vmlinuz-"));
-    let mut kernels: Vec<PathBuf> = kernels.map(|entry| entry.path()).collect();
-    kernels.sort();
-    ensure!(!kernels.is_empty(), "no kernel is in {}: cargo xtask ci gets some of Debian's", dir.display());
-    Ok(kernels)
+    let dir = dir().context("HOME is not set")?.join("kernels");
+    let image = |version| {
+        let prefix = format!("vmlinuz-{version}.");
+        let mut entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+        let found = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+        Ok(found.with_context(|| format!("Linux {version} is not installed: run cargo xtask tools as root"))?.path())
+    };
+    KERNELS.iter().map(image).collect()
+}
+
+/// Returns the gateway that `SLIMFAAS_BIN` names, or builds one.
+///
+/// # Errors
+/// Fails if the variable names no file, or if the build fails.
+pub fn gateway_binary() -> Result<PathBuf> {
+    let Some(path) = path_variable(BINARY) else { return build("slimfaas", &[]) };
+    ensure!(path.is_file(), "{BINARY} is not a file: {}", path.display());
+    Ok(path)
+}
+
+/// Returns the node agent beside the gateway that `SLIMFAAS_BIN` names, or builds one.
+///
+/// # Errors
+/// Fails if the build fails.
+pub fn agent_binary() -> Result<PathBuf> {
+    beside_gateway("slimfaas-agent", &[])
+}
+
+/// Returns the Kafka connector beside the gateway that `SLIMFAAS_BIN` names, or builds one.
+///
+/// # Errors
+/// Fails if the build fails.
+pub fn connector_binary() -> Result<PathBuf> {
+    beside_gateway("slimfaas-kafka", &["--workspace"])
+}
+
+fn beside_gateway(name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let beside = path_variable(BINARY).map(|gateway| gateway.with_file_name(name)).filter(|path| path.is_file());
+    beside.map_or_else(|| build(name, packages), Ok)
+}
+
+fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the package has no parent directory")?;
+    let mut cargo = Command::new(path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args(["build", "--bin", name]).args(packages).current_dir(root);
+    // Cargo describes this package to the test. ring's build script would take that for a change and run again.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            cargo.env_remove(name);
+        }
+    }
+    ensure!(cargo.status().context("cannot run cargo")?.success(), "failed to build {name}");
+    Ok(root.join(path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("debug").join(name))
 }
 
 fn dir() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let cache = || set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")));
-    set(DIR).or_else(|| Some(cache()?.join("slimfaas-tools")))
+    let cache = || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
+    path_variable("SLIMFAAS_TOOLS").or_else(|| Some(cache()?.join("slimfaas-tools")))
 }
 
-/// The node agent's binary, as cargo builds it now.
-///
-/// # Errors
-/// When it does not build.
-pub fn agent_binary() -> Result<PathBuf> {
-    built("slimfaas-agent")
-}
-
-/// The gateway's binary: what `SLIMFAAS_BIN` names, which `cargo xtask test` sets, or what cargo builds now.
-///
-/// # Errors
-/// When there is none, or it does not build.
-pub fn gateway_binary() -> Result<PathBuf> {
-    if let Some(named) = std::env::var_os(BINARY).filter(|value| !value.is_empty()) {
-        let path = PathBuf::from(named);
-        ensure!(path.is_file(), "{BINARY} names {}, which is no file", path.display());
-        return Ok(path);
-    }
-    built("slimfaas")
-}
-
-/// The Kafka connector: beside the gateway that `SLIMFAAS_BIN` names, or as cargo builds it now.
-///
-/// # Errors
-/// When it does not build.
-pub fn connector_binary() -> Result<PathBuf> {
-    const NAME: &str = "slimfaas-kafka";
-    let gateway = std::env::var_os(BINARY).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let beside = gateway.map(|gateway| gateway.with_file_name(NAME)).filter(|path| path.is_file());
-    beside.map_or_else(|| built_with(NAME, &["--features", "slimfaas-gateway/kafka"]), Ok)
-}
-
-fn built(name: &str) -> Result<PathBuf> {
-    built_with(name, &[])
-}
-
-fn built_with(name: &str, features: &[&str]) -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the package has no repository")?;
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = std::process::Command::new(cargo);
-    // The selection of packages that `xtask test` uses too: another one would build most dependencies again.
-    let packages = ["--workspace", "--exclude", "slimfaas-test-cluster", "--exclude", "slimfaas-bench"];
-    build.arg("build").args(packages).args(features).args(["--bin", name]).current_dir(root);
-    ensure!(build.status().context("cannot run cargo")?.success(), "{name} does not build");
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |dir| root.join(dir));
-    Ok(target.join("debug").join(name))
+fn path_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

@@ -1,5 +1,4 @@
-//! Autobahn's test suite: conformance to RFC 6455, by its own client against any server. What is compared is its
-//! verdicts on one server reached in two ways.
+//! Runs the Autobahn test suite, which checks a WebSocket server's conformance to RFC 6455.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::process::{Scratch, Server, free_address, run};
 
-/// For all cases together, on every server.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for all cases on all servers.
+const TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// One case's verdicts: on the behaviour, and on the closing handshake (`OK`, `NON-STRICT`, `FAILED`, …).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +46,7 @@ pub fn start_echo(wsecho: &Path, dir: &Path) -> Result<Server> {
 /// Runs `cases` (`1.*`) against each of `servers`, given by name and `ws://` address.
 ///
 /// # Errors
-/// When the client does not come to its end, or says nothing of a server.
+/// When the client times out or writes no valid report.
 pub fn check(wstest: &Path, servers: &[(&str, String)], cases: &[&str]) -> Result<BTreeMap<String, Verdicts>> {
     let scratch = Scratch::new("autobahn")?;
     let reports = scratch.path().join("reports");

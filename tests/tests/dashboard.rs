@@ -42,22 +42,22 @@ jobs:
 
     /// A gateway, its dashboard's address, and a browser that has opened it.
     struct Dashboard {
-        // First, so that it is gone before the gateway is.
+        // Dropped before the gateway.
         browser: Browser,
         gateway: Gateway,
-        /// Ends with a slash.
+        /// URL of the dashboard, with a trailing slash.
         url: String,
-        /// With the token.
+        /// Sign-in link that includes the token.
         link: String,
     }
 
-    /// `None`: there is no browser, and the test is skipped.
+    /// Starts a gateway and opens its dashboard. Returns `None` and reports a skip if no browser is installed.
     fn open(test: &str, manifest: &str) -> Result<Option<Dashboard>> {
-        let Some(program) = chromium(test) else { return Ok(None) };
+        let Some(binary) = chromium(test) else { return Ok(None) };
         let gateway = Gateway::local_manifest(manifest, &[])?;
-        let link = eventually("a link to the dashboard", Duration::from_secs(10), || Ok(link(&gateway.log())))?;
+        let link = eventually("a link to the dashboard", Duration::from_secs(60), || Ok(link(&gateway.log())))?;
         let url = link.split('#').next().context("an address")?.to_owned();
-        let mut browser = Browser::start(&program)?;
+        let mut browser = Browser::start(&binary)?;
         browser.open(&link)?;
         browser.see("main", "Function")?;
         Ok(Some(Dashboard { browser, gateway, url, link }))
@@ -67,7 +67,7 @@ jobs:
         browser::find().map_err(|missing| skip_or_fail("dashboard", test, missing)).ok()
     }
 
-    /// What `slimfaas local up` prints.
+    /// Extracts the sign-in link from the output of `slimfaas local up`.
     fn link(log: &str) -> Option<String> {
         log.split_whitespace()
             .find(|word| word.starts_with("http://localhost:") && word.contains("/#token="))

@@ -1,23 +1,22 @@
-//! Needs a Kubernetes cluster with the project's images: `cargo xtask test e2e` makes one, or uses that of KUBECONFIG.
+//! End-to-end tests on Kubernetes. `cargo xtask test e2e` starts a cluster with the project's images, or uses the one
+//! of `KUBECONFIG`.
 //!
-//! Every test installs a gateway of its own, from `deploy/`, into a namespace of its own. They run one at a time: most
-//! of them measure.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
-)]
+//! Every test installs its own gateway from `deploy/` into its own namespace, so tests run concurrently.
+//! `cluster::ClusterAccess` describes the exceptions.
+#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
 
 mod e2e {
     #[expect(dead_code, reason = "only the kernel suite uses all of it")]
     #[path = "../kernel/actor.rs"]
     mod actor;
+    mod autoscalers;
     mod cluster;
     mod fixture;
+    mod freezable;
     mod functions;
     mod load;
 
     mod asynchronous;
-    mod autoscalers;
     mod bad_manifests;
     mod cold_starts;
     mod disruptions;
@@ -26,11 +25,12 @@ mod e2e {
     mod identity;
     mod jobs;
     mod kafka;
+    mod keda;
     mod manifests;
     mod many;
+    mod migration;
     mod outage;
     mod permissions;
     mod scaling;
-    mod switching;
     mod walkthrough;
 }

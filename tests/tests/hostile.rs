@@ -1,8 +1,5 @@
 //! Attacks from outside, each as one client would run it. Needs nothing but a loopback network.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
-)]
+#![expect(clippy::disallowed_methods, reason = "black-box tests use the real environment, clock and sockets")]
 
 mod hostile {
     mod buffers;

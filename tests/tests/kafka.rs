@@ -1,8 +1,5 @@
-//! Needs a broker of Kafka (`cargo xtask tools`): records reach functions through `slimfaas-kafka`, whatever crashes.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
-)]
+//! Records reach functions through the Kafka connector, despite crashes. Needs Kafka (`cargo xtask tools`).
+#![expect(clippy::disallowed_methods, reason = "black-box tests use the real environment, clock and sockets")]
 
 mod kafka {
     use slimfaas_tests::gateway;
@@ -11,8 +8,8 @@ mod kafka {
 
     mod crashes;
     mod deliveries;
+    mod memory;
     mod problems;
     mod recorded;
-    mod throughput;
     mod waking;
 }

@@ -1,9 +1,7 @@
-//! Needs root, cgroup v2 and the object of eBPF programs: what the kernel does with tags and guarded ports. Each test
-//! makes cgroups and network namespaces of its own, and attaches programs to nothing else.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
-)]
+//! Tests of the eBPF programs and the agent: tags, guarded ports and freezing. They need root, cgroup v2 and the eBPF
+//! object file. Each test attaches programs only to its own cgroups and uses its own network namespaces and bpffs, so
+//! it can run beside any other test.
+#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
 
 mod kernel {
     mod actor;

@@ -10,12 +10,12 @@ mod loopback {
 
     mod asynchronous;
     mod dashboard;
-    mod ending;
     mod events;
     mod failures;
     mod forwarding;
     mod jobs;
     mod large_bodies;
+    mod lifecycle;
     mod limits;
     mod local;
     mod malformed;

@@ -1,6 +1,9 @@
-//! The manifests of `deploy/`, without a cluster: they build, Helm's are kustomize's, and they say nothing that the
-//! gateway does not know. Needs kubectl and Helm, which `cargo xtask cluster up` builds, and promtool, which
-//! `cargo xtask tools` builds.
+//! Checks `deploy/` without a cluster: the manifests render, Helm and kustomize agree, and all options, annotations and
+//! metrics exist. Needs kubectl, Helm and promtool, which `cargo xtask tools` installs.
+
+mod manifests {
+    mod dockerfile;
+}
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +18,7 @@ use slimfaas_tests::process::{self, Scratch};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
 
-/// All that a kustomization or the chart may use; `0.1.0` stands for the workspace's version.
+/// Images that a kustomization or the chart may use; `0.1.0` stands for the workspace's version.
 const IMAGES: &[&str] = &[
     "slimfaas:0.1.0",
     "slimfaas:dev",
@@ -25,12 +28,12 @@ const IMAGES: &[&str] = &[
     "slimfaas-kafka:dev",
     "slimfaas-example:0.1.0",
     "slimfaas-example:dev",
-    // Those of the original's walkthrough.
+    // Images of the SlimFaas (.NET) walkthrough.
     "axaguildev/fibonacci:pr-77-815",
     "mysql:8.4",
 ];
 
-/// Every value of the chart away from its default.
+/// Non-default settings for every value of the chart.
 const EVERYTHING: &[&str] = &[
     "replicas=3",
     "namespaces={functions,jobs}",
@@ -74,7 +77,7 @@ fn kustomizations() -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// What can be installed: a name for messages, and the objects.
+/// Renders every installable variant. Returns its name, for messages, and its objects.
 fn everything(renderer: &Renderer) -> Result<Vec<(String, Vec<Value>)>> {
     let mut all = Vec::new();
     for dir in kustomizations()? {
@@ -90,7 +93,7 @@ fn base(renderer: &Renderer) -> Result<Vec<Value>> {
     objects(&renderer.kustomize(&deploy().join("kustomize/base"))?)
 }
 
-/// `Kind/namespace/name`.
+/// Returns an object's `Kind/namespace/name`.
 fn identity(object: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let metadata = &object["metadata"];
@@ -147,6 +150,21 @@ fn the_chart_installs_the_base() -> Result<()> {
 }
 
 #[test]
+fn helm_3_renders_the_same_chart() -> Result<()> {
+    let test = "helm_3_renders_the_same_chart";
+    let Some(renderer) = renderer(test) else { return Ok(()) };
+    let skip = |missing: &anyhow::Error| skip_or_fail("manifests", test, missing);
+    let Ok(helm3) = tools::find("helm3").inspect_err(skip) else { return Ok(()) };
+    let helm3 = renderer.with_helm(helm3);
+    // None of these generates a random Secret.
+    for values in [&[][..], &["replicas=null"], EVERYTHING] {
+        let render = |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
+        assert_same(&render(&helm3)?, &render(&renderer)?);
+    }
+    Ok(())
+}
+
+#[test]
 fn the_chart_installs_the_agents_overlay_and_its_keys() -> Result<()> {
     let Some(renderer) = renderer("the_chart_installs_the_agents_overlay_and_its_keys") else { return Ok(()) };
     let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays/agent"))?)?;
@@ -184,7 +202,7 @@ fn without_labels(objects: Vec<Value>) -> Result<BTreeMap<String, Value>> {
     by_identity(objects).into_iter().map(strip).collect()
 }
 
-/// Takes a Secret out; how many characters each of its entries has.
+/// Removes a Secret from `installed` and returns the length of each entry, in bytes.
 fn secret_lengths(installed: &mut BTreeMap<String, Value>, name: &str) -> Result<BTreeMap<String, usize>> {
     let secret = installed.remove(&format!("Secret/default/{name}")).with_context(|| format!("no Secret {name}"))?;
     let entries = secret["data"].as_object().context("a Secret has data")?.iter();
@@ -200,8 +218,8 @@ fn assert_same(installed: &BTreeMap<String, Value>, expected: &BTreeMap<String, 
     }
 }
 
-/// How to get from `dir` to one of the kustomizations: kustomize takes no absolute paths.
-fn way_to(dir: &Path, kustomization: &str) -> Result<String> {
+/// Returns the path of a kustomization relative to `dir`, because kustomize rejects absolute paths.
+fn relative_path(dir: &Path, kustomization: &str) -> Result<String> {
     let up = "../".repeat(dir.canonicalize()?.components().count() - 1);
     let down = deploy().join("kustomize").join(kustomization).display().to_string();
     Ok(format!("{up}{}", down.trim_start_matches('/')))
@@ -213,11 +231,11 @@ fn write_kustomization(dir: &Path, mut fields: Value) -> Result<()> {
     fs::write(dir.join("kustomization.yaml"), fields.to_string()).context("cannot write a kustomization")
 }
 
-/// The gateway in the namespace `elsewhere`, as the documentation says how.
+/// Writes a kustomization for a gateway in the namespace `elsewhere`, as documented.
 fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
-    let components = components.iter().map(|name| way_to(dir, &format!("components/{name}")));
+    let components = components.iter().map(|name| relative_path(dir, &format!("components/{name}")));
     let components = components.collect::<Result<Vec<_>>>()?;
-    let base = way_to(dir, "base")?;
+    let base = relative_path(dir, "base")?;
     write_kustomization(dir, json!({"namespace": "elsewhere", "resources": [base], "components": components}))
 }
 
@@ -247,7 +265,7 @@ fn another_namespace_and_all_components_together() -> Result<()> {
 
 #[test]
 fn an_agent_elsewhere_has_its_permissions() -> Result<()> {
-    let Some(renderer) = renderer("an_agent_elsewhere_has_its_rights") else { return Ok(()) };
+    let Some(renderer) = renderer("an_agent_elsewhere_has_its_permissions") else { return Ok(()) };
     let scratch = Scratch::new("kustomize")?;
     gateway_elsewhere(scratch.path(), &["agent"])?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
@@ -258,12 +276,14 @@ fn an_agent_elsewhere_has_its_permissions() -> Result<()> {
 
 #[test]
 fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()> {
-    let Some(renderer) = renderer("a_gateway_elsewhere_has_its_rights_in_further_namespaces") else { return Ok(()) };
+    let Some(renderer) = renderer("a_gateway_elsewhere_has_its_permissions_in_further_namespaces") else {
+        return Ok(());
+    };
     let scratch = Scratch::new("kustomize")?;
     let gateway = scratch.path().join("gateway");
     fs::create_dir(&gateway)?;
     gateway_elsewhere(&gateway, &[])?;
-    let component = way_to(scratch.path(), "components/namespaces")?;
+    let component = relative_path(scratch.path(), "components/namespaces")?;
     write_kustomization(scratch.path(), json!({"resources": ["gateway"], "components": [component]}))?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
     assert_eq!(objects.len(), base(&renderer)?.len() + 2);
@@ -278,7 +298,7 @@ fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()>
     Ok(())
 }
 
-/// Whether a number that is not whole is anywhere in it, such as what YAML reads `1e3` as.
+/// Returns whether `value` contains a floating-point number, which is how YAML reads an unquoted `1e3`.
 fn has_fraction(value: &Value) -> bool {
     match value {
         Value::Number(number) => number.is_f64(),
@@ -288,7 +308,7 @@ fn has_fraction(value: &Value) -> bool {
     }
 }
 
-/// Names may look like numbers, and a host may begin with what is an alias in YAML.
+/// Names may look like numbers, and a host may begin with `*`, which starts an alias in YAML.
 #[test]
 fn names_stay_text_in_the_chart() -> Result<()> {
     let Some(renderer) = renderer("names_stay_text_in_the_chart") else { return Ok(()) };
@@ -323,7 +343,7 @@ fn the_chart_can_leave_replicas_to_an_autoscaler() -> Result<()> {
 fn every_option_is_in_the_reference() -> Result<()> {
     let Some(renderer) = renderer("every_option_is_in_the_reference") else { return Ok(()) };
     let reference = fs::read_to_string(deploy().with_file_name("docs").join("configuration.md"))?;
-    // Those that have an effect.
+    // Only options that have an effect count.
     let (reference, _) = reference.split_once("## Options without effect").context("the reference has two parts")?;
     let known: BTreeSet<&str> = reference.split('`').skip(1).step_by(2).collect();
     let mut used = BTreeSet::new();
@@ -361,7 +381,7 @@ fn images_are_the_known_ones_of_this_version() -> Result<()> {
 
 #[test]
 fn permissions_are_exactly_these() -> Result<()> {
-    let Some(renderer) = renderer("rights_are_exactly_these") else { return Ok(()) };
+    let Some(renderer) = renderer("permissions_are_exactly_these") else { return Ok(()) };
     let everywhere = [
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["apps"], "resources": ["deployments/scale", "statefulsets/scale"], "verbs": ["patch"]}),
@@ -388,7 +408,7 @@ fn permissions_are_exactly_these() -> Result<()> {
     let mut others = 0;
     for (name, objects) in everything(&renderer)? {
         for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {
-            // Of ClusterRoles only the agent's: what one namespace's gateway may do ends there.
+            // Only the agent has a ClusterRole; the gateway's permissions are namespaced.
             let may_have_agent = ["overlays/agent", "overlays/freezing", "agent.enabled=true"];
             let may_have_agent = may_have_agent.iter().any(|part| name.contains(part));
             if may_have_agent && role["metadata"]["name"] == "slimfaas-agent" {
@@ -443,7 +463,7 @@ fn pods_of_this_repository_need_no_privilege() -> Result<()> {
                     expected["runAsUser"] = json!(0);
                 }
                 if is_agent && container["name"] == "agent" {
-                    // What loading and attaching eBPF programs takes, and not the whole of root.
+                    // The capabilities for loading and attaching eBPF programs.
                     expected["capabilities"]["add"] = json!(["BPF", "PERFMON", "NET_ADMIN"]);
                 }
                 assert_eq!(container["securityContext"], expected, "{what}");
@@ -460,9 +480,9 @@ fn pods_of_this_repository_need_no_privilege() -> Result<()> {
 }
 
 #[test]
-fn the_chart_refuses_bad_values() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_refuses_bad_values") else { return Ok(()) };
-    for (values, said) in [
+fn the_chart_rejects_invalid_values() -> Result<()> {
+    let Some(renderer) = renderer("the_chart_rejects_invalid_values") else { return Ok(()) };
+    for (values, expected) in [
         ("replica=3", "'replica' not allowed"),
         ("replicas=0", "at '/replicas'"),
         ("replicas=many", "at '/replicas'"),
@@ -479,8 +499,8 @@ fn the_chart_refuses_bad_values() -> Result<()> {
         ("agent.enabled=yes", "at '/agent/enabled'"),
         ("agent.existingSecret=Mine", "at '/agent/existingSecret'"),
     ] {
-        let refused = renderer.chart("default", &[values]).err().with_context(|| format!("{values} is taken"))?;
-        assert!(format!("{refused:#}").contains(said), "{values}: {refused:#}");
+        let refused = renderer.chart("default", &[values]).err().with_context(|| format!("{values} is accepted"))?;
+        assert!(format!("{refused:#}").contains(expected), "{values}: {refused:#}");
     }
     Ok(())
 }
@@ -504,7 +524,6 @@ fn every_value_of_the_chart_is_explained() -> Result<()> {
     Ok(())
 }
 
-/// The examples speak the language of the reference.
 #[test]
 fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
     let Some(renderer) = renderer("every_annotation_of_the_examples_is_in_the_reference") else { return Ok(()) };
@@ -514,7 +533,7 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
         let annotations = object["spec"]["template"]["metadata"]["annotations"].as_object().into_iter().flatten();
         for (key, value) in annotations {
             assert!(reference.contains(&format!("| `{key}` |")), "{key} of {}", identity(&object));
-            let value = value.as_str().with_context(|| format!("{key} of {} is no text", identity(&object)))?;
+            let value = value.as_str().with_context(|| format!("{key} of {} is not a string", identity(&object)))?;
             if key == "SlimFaas/Schedule" {
                 serde_json::from_str::<Value>(value).context(key.clone())?;
             }
@@ -530,7 +549,7 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
     Ok(())
 }
 
-/// What Prometheus itself reads of `alerts.yaml`.
+/// Returns the Prometheus rule file inside `alerts.yaml`.
 fn rules() -> Result<Value> {
     let rules = objects(&fs::read_to_string(deploy().join("monitoring/alerts.yaml"))?)?;
     Ok(rules.first().context("alerts.yaml is empty")?["spec"].clone())
@@ -584,9 +603,9 @@ fn alerts_fire_when_they_should() -> Result<()> {
 /// Prometheus answers a query of a metric that does not exist with nothing, not with an error.
 #[test]
 fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
-    let gateway = deploy().with_file_name("slimfaas-gateway").join("src");
-    let mut files = vec![gateway.join("telemetry/metrics.rs"), gateway.join("agent/status.rs")];
-    for entry in fs::read_dir(gateway.join("telemetry/metrics"))? {
+    let crates = deploy().with_file_name("slimfaas-gateway").join("crates");
+    let mut files = vec![crates.join("telemetry/src/metrics.rs"), crates.join("agent/src/status.rs")];
+    for entry in fs::read_dir(crates.join("telemetry/src/metrics"))? {
         files.push(entry?.path());
     }
     files.retain(|file| !file.ends_with("tests.rs"));

@@ -19,9 +19,9 @@ use slimfaas_tests::{require, tools};
 
 const SUITE: &str = "promql";
 const ROUNDS: u32 = 400;
-/// All with the same series.
+/// Expressions per round, all evaluated on the same series.
 const EXPRESSIONS: usize = 40;
-/// Expressions whose selectors found series.
+/// Minimum number of expressions whose selectors must find series.
 const COMPARED_MIN: usize = 10_000;
 const TOLERANCE: f64 = 1e-9;
 
@@ -36,8 +36,8 @@ struct Series {
     samples: Vec<(u64, f64)>,
 }
 
-/// Where Prometheus' extrapolation cancels out, `rate` must agree: samples at regular times that fill the window, and
-/// counters that never come near zero.
+/// Generates series for which Prometheus' extrapolation cancels out, so that `rate` must agree: regular samples that
+/// fill the window, and counters that never come near zero.
 fn regular_series(interval: u64) -> impl Strategy<Value = Series> {
     let count = (WINDOW_SECS / interval) as usize;
     let bound = select(vec!["0.1", "0.5", "1", "1.0", "5", "+Inf"]);
@@ -68,7 +68,7 @@ fn regular_series(interval: u64) -> impl Strategy<Value = Series> {
     )
 }
 
-/// A new pod, or one that was not scraped each time.
+/// Generates series with gaps, as from a new pod or missed scrapes.
 fn irregular_series() -> impl Strategy<Value = Series> {
     let samples = vec((0..WINDOW_SECS, 0.0..100.0), 1..20);
     (select(vec!["a", "b", "c"]), samples).prop_map(|(pod, samples)| {
@@ -130,7 +130,7 @@ fn expression(interval: u64) -> impl Strategy<Value = String> {
     })
 }
 
-/// `promqlcheck`, which answers each line with one.
+/// The `promqlcheck` process, which answers each input line with one output line.
 struct Prometheus {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
@@ -172,14 +172,14 @@ fn is_equal(own: &Results, other: &Results) -> bool {
 
 #[test]
 fn evaluates_like_prometheus() -> Result<()> {
-    let program = match tools::find("promqlcheck") {
+    let binary = match tools::find("promqlcheck") {
         Ok(path) => path,
         Err(missing) => {
             require::skip_or_fail(SUITE, "evaluates_like_prometheus", missing);
             return Ok(());
         }
     };
-    let mut child = Command::new(program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut child = Command::new(binary).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let (input, output) = (child.stdin.take().context("no input")?, child.stdout.take().context("no output")?);
     let prometheus = RefCell::new(Prometheus { input, output: BufReader::new(output) });
     let compared = RefCell::new(0);
@@ -213,7 +213,7 @@ fn evaluates_like_prometheus() -> Result<()> {
         }
         Ok(())
     });
-    // The end of its input ends it.
+    // The process exits when its input is closed.
     drop(prometheus);
     child.wait()?;
     result.map_err(|error| anyhow::anyhow!("{error}"))?;

@@ -1,39 +1,27 @@
-//! Needs the public conformance suites (`cargo xtask tools`): what they find through the gateway.
+//! HTTP/2 and WebSocket conformance of the gateway. Needs h2spec and Autobahn (`cargo xtask tools`).
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use slimfaas_tests::process::{Scratch, Server, free_address};
+use slimfaas_tests::gateway::Fixed;
+use slimfaas_tests::process::Scratch;
 use slimfaas_tests::{http2, require, tools, websocket};
 
 const SUITE: &str = "protocol";
-/// The one function.
-const FUNCTION: &str = "conform";
 
-/// Framing, pings, reserved bits, opcodes, fragmentation, UTF-8, closing, sizes to 16 MiB and fragments of them; of
-/// compression, which the gateway neither offers nor reads, one message size of each kind.
+/// Autobahn cases: framing, pings, reserved bits, opcodes, fragmentation, UTF-8, closing, and sizes up to 16 MiB.
+/// Compression, which is opaque to the gateway, has one message size of each kind.
 const WEBSOCKET_CASES: &[&str] =
     &["1.*", "2.*", "3.*", "4.*", "5.*", "6.*", "7.*", "9.*", "10.*", "12.1.1", "12.2.1", "13.1.1"];
-/// Fewer cases than this mean that the suite did not run completely.
+/// Minimum number of cases in a complete run.
 const WEBSOCKET_CASES_MIN: usize = 290;
-/// Changed verdicts to print.
+/// Maximum number of failed cases to print.
 const SHOWN_MAX: usize = 10;
 const HTTP2_CASES_MIN: u32 = 140;
-/// A gateway before one function at `function`, which never scales.
-fn start_gateway(function: SocketAddr, scratch: &Scratch) -> Result<Server> {
-    let address = free_address()?;
-    let functions = format!(r#"{{"Functions":[{{"Name":"{FUNCTION}"}}],"Slimfaas":[{{"Name":"slimfaas-1"}}]}}"#);
-    let mut command = Command::new(tools::gateway_binary()?);
-    command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", functions);
-    command.env("BASE_FUNCTION_URL", format!("http://{function}"));
-    command.env("SLIMFAAS_PORTS", address.port().to_string());
-    Server::start("gateway", &mut command, address, scratch.path())
-}
-
-/// Runs after the first one, if that had failures.
-const RACES_MAX: usize = 3;
+/// Maximum number of reruns after a failure. Both tools have timeouts of a second or two, which a busy machine can
+/// exceed; a protocol violation fails every time.
+const RERUNS_MAX: usize = 3;
 
 #[test]
 fn h2spec() -> Result<()> {
@@ -45,15 +33,15 @@ fn h2spec() -> Result<()> {
         }
     };
     let scratch = Scratch::new("h2spec")?;
-    let mut gateway = start_gateway(start_function()?, &scratch)?;
-    let path = format!("/function/{FUNCTION}/");
-    let mut report = http2::check(&h2spec, gateway.address, &path, scratch.path())?;
-    // A case that sends more after its request races the end of the response: what is wrong fails every time.
-    for _ in 0..RACES_MAX {
+    let mut gateway = Fixed::at(start_function()?).start_ready()?;
+    let path = "/function/f/";
+    let mut report = http2::check(&h2spec, gateway.address, path, scratch.path())?;
+    // A case that sends more frames after its request also races with the end of the response.
+    for _ in 0..RERUNS_MAX {
         if report.failed.is_empty() {
             break;
         }
-        let again = http2::check(&h2spec, gateway.address, &path, scratch.path())?;
+        let again = http2::check(&h2spec, gateway.address, path, scratch.path())?;
         report.passed = report.passed.max(again.passed);
         report.failed.retain(|case| again.failed.contains(case));
     }
@@ -73,12 +61,22 @@ fn autobahn() -> Result<()> {
     };
     let scratch = Scratch::new("websocket")?;
     let echo = websocket::start_echo(&tools::find("wsecho")?, scratch.path())?;
-    let mut gateway = start_gateway(echo.address, &scratch)?;
-    let servers = [
-        ("direct", format!("ws://{}/", echo.address)),
-        ("gateway", format!("ws://{}/function/{FUNCTION}/", gateway.address)),
-    ];
-    let verdicts = websocket::check(&wstest, &servers, WEBSOCKET_CASES)?;
+    let mut gateway = Fixed::at(echo.address).start_ready()?;
+    let servers =
+        [("direct", format!("ws://{}/", echo.address)), ("gateway", format!("ws://{}/function/f/", gateway.address))];
+    let mut verdicts = websocket::check(&wstest, &servers, WEBSOCKET_CASES)?;
+    for _ in 0..RERUNS_MAX {
+        // A case that fails without the gateway has timed out. One that fails only with it is never rerun.
+        let failed = verdicts["direct"].iter().filter(|(_, verdict)| !verdict.is_pass());
+        let failed: Vec<&str> = failed.map(|(case, _)| case.as_str()).collect();
+        if failed.is_empty() {
+            break;
+        }
+        slimfaas_tests::report::line(format_args!("rerunning the Autobahn cases {failed:?}"));
+        for (server, rerun) in websocket::check(&wstest, &servers, &failed)? {
+            verdicts.entry(server).or_default().extend(rerun);
+        }
+    }
     let (direct, through) = (&verdicts["direct"], &verdicts["gateway"]);
     assert!(direct.len() >= WEBSOCKET_CASES_MIN, "only {} cases ran", direct.len());
     assert!(direct.values().all(websocket::Verdict::is_pass), "the function itself does not conform: {direct:?}");
@@ -90,7 +88,7 @@ fn autobahn() -> Result<()> {
     gateway.check_alive()
 }
 
-/// A function that reads each request whole and answers a few bytes, one connection a thread. It ends with the test.
+/// Starts a function that reads each request completely and responds with a few bytes.
 fn start_function() -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").context("cannot bind a loopback port")?;
     let address = listener.local_addr()?;

@@ -14,7 +14,7 @@ use super::maps::{CGROUPS, POD_LEVELS};
 #[inline(always)]
 pub(crate) fn identity_of_current_process() -> Identity {
     let Some(pod_levels) = POD_LEVELS.get_ptr_mut(0) else { return Identity::NONE };
-    // SAFETY: the value belongs to this processor; nothing else writes it while this runs.
+    // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
     let levels = unsafe { *pod_levels };
     if let Some((identity, _)) = innermost(levels)
         && is_pod(identity)

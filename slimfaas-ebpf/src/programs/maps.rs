@@ -52,7 +52,7 @@ pub(crate) static OPTIONS: PerCpuArray<[u8; OPTIONS_ROOM], 1> = PerCpuArray::new
 #[btf_map]
 pub(crate) static SCRATCH: PerCpuArray<u64, 1> = PerCpuArray::new();
 
-/// `None` until the agent has set them; then nothing is signed or verified.
+/// Returns the tag keys, or `None` until the agent has set them; nothing is signed or verified before.
 #[inline(always)]
 pub(crate) fn keys() -> Option<&'static TagKeys> {
     // SAFETY: the agent replaces the whole element, and the map has no other one.
@@ -113,7 +113,7 @@ pub(crate) fn count_outcome(outcome: GuardOutcome) {
 #[inline(always)]
 fn add_one(place: u32) {
     if let Some(counter) = COUNTERS.get_ptr_mut(place) {
-        // SAFETY: the value belongs to this processor.
+        // SAFETY: the value belongs to this CPU.
         unsafe { *counter += 1 };
     }
 }
@@ -125,7 +125,7 @@ pub(crate) fn count_forger(address: SourceAddress) {
         // SAFETY: map elements stay writable while the program runs.
         unsafe { *count += 1 };
     } else {
-        // Fails if another processor was faster or the map is full; losing one is harmless.
+        // Fails if another CPU was faster or the map is full; losing one is harmless.
         let _lost = FORGERS.insert(address, 1_u64, 0);
     }
 }

@@ -60,7 +60,7 @@ fn own_identity(ops: *mut bpf_sock_ops) -> Option<Identity> {
 #[inline(always)]
 fn ask_for_syn(ops: *mut bpf_sock_ops) {
     if own_identity(ops).is_some() {
-        // SAFETY: the context's own; flags of other programs on this socket stay.
+        // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
         unsafe {
             let flags = (*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG;
             bpf_sock_ops_cb_flags_set(ops, flags as i32);
@@ -73,7 +73,7 @@ fn ask_for_nothing(context: &SockOpsContext) {
     let flags = context.cb_flags();
     if flags & BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG != 0 && own_identity(context.ops).is_some() {
         let others = flags & !BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG;
-        // SAFETY: the context's own.
+        // SAFETY: the context pointer is valid.
         unsafe { bpf_sock_ops_cb_flags_set(context.ops, others as i32) };
     }
 }
@@ -88,7 +88,7 @@ fn is_syn(ops: *mut bpf_sock_ops) -> bool {
 #[inline(always)]
 fn reserve(ops: *mut bpf_sock_ops) {
     if is_syn(ops) && own_identity(ops).is_some() {
-        // SAFETY: the context's own.
+        // SAFETY: the context pointer is valid.
         if unsafe { bpf_reserve_hdr_opt(ops, OPTION_LEN as u32, 0) } != 0 {
             maps::count(Counter::TagRefused);
         }
@@ -105,7 +105,7 @@ fn write(ops: *mut bpf_sock_ops) {
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
     let Some(option) = tag::option_for(identity, isn, keys) else { return };
-    // SAFETY: the context's own, and as many bytes as are named.
+    // SAFETY: the context pointer is valid, and the buffer has the given length.
     let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
     maps::count(if stored == 0 { Counter::TagWritten } else { Counter::TagRefused });
 }
@@ -136,7 +136,7 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
     // The search pattern: kind, length of the pattern, and the experiment's identifier.
     let mut option = [0_u8; OPTION_LEN];
     [option[0], option[1], option[2], option[3]] = [OPTION_KIND, 4, high, low];
-    // SAFETY: the context's own, and as many bytes as are named.
+    // SAFETY: the context pointer is valid, and the buffer has the given length.
     let len = unsafe { bpf_load_hdr_opt(ops, option.as_mut_ptr().cast(), OPTION_LEN as u32, BPF_LOAD_HDR_OPT_TCP_SYN) };
     match len {
         16 => TagOption::Option(option),

@@ -1,27 +1,25 @@
-//! `/openapi.json`.
+//! Serves `/openapi.json`. The operations that it describes depend on the caller.
 
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use slimfaas_model::caller::Access;
 use slimfaas_model::percent;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::documents::DocumentCall;
+use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::visibility;
 
-use super::{BlockingWork, unavailable};
-use crate::openapi::{ApiDocuments, DocumentsError};
+use super::{Api, unavailable};
+use crate::openapi::DocumentsError;
 
-/// `merges`: merging takes up to a second of a processor, so few may run at once.
-pub(super) async fn answer(
-    documents: Option<&Arc<ApiDocuments>>,
-    merges: &BlockingWork,
-    call: DocumentCall<'_>,
-) -> Result<Response<Body>, Rejection> {
-    let documents = Arc::clone(documents.ok_or(Rejection::QueueUnavailable)?);
-    let names = names(call.query)?;
+/// Returns the merged document. Viewers and administrators see all operations.
+pub(super) async fn answer(api: &Api, request: &OwnRequest<'_>) -> Result<Response<Body>, Rejection> {
+    let is_operator = api.tokens.access(request.head) > Access::None;
+    let caller = request.caller().await;
+    let documents = Arc::clone(api.documents.as_ref().ok_or(Rejection::QueueUnavailable)?);
+    let names = names(request.target.query())?;
     documents.refresh().await;
-    let DocumentCall { caller, is_operator, headers, .. } = call;
     let merge = move || {
         let names = names.as_ref().map(|names| names.split(',').filter(|name| !name.is_empty()).collect());
         let merged = documents.merged(names.as_ref(), |function| {
@@ -33,10 +31,11 @@ pub(super) async fn answer(
             DocumentsError::Store(error) => unavailable(error),
         })
     };
-    let merged = merges.run(merge).await?;
+    // Merging takes up to a second of CPU time, so its concurrency is limited.
+    let merged = api.merges.run(merge).await?;
     let etag = HeaderValue::from_str(&merged.etag).expect("hexadecimal digits are a header value");
     let mut response = Response::new(Body::empty());
-    if is_known(headers, &merged.etag) {
+    if is_known(&request.head.headers, &merged.etag) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         response = Response::new(Body::full(merged.text));

@@ -1,10 +1,13 @@
-//! `/health`, `/ready` and `/metrics` (reference §1.18).
+//! Serves `/health`, `/ready` and `/metrics`.
+
+use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::readiness::Readiness;
 
-use super::text;
+use super::{Api, text};
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
@@ -30,8 +33,10 @@ pub(super) fn ready(readiness: &Readiness, kernel_identifies_callers: Option<boo
     text(status, PLAIN, format!("{verdict}{reasons}{impairment}{callers}"))
 }
 
-pub(super) fn metrics(rendered: String) -> Response<Body> {
-    text(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", rendered)
+pub(super) async fn metrics(api: &Api) -> Result<Response<Body>, Rejection> {
+    let metrics = Arc::clone(&api.metrics);
+    let rendered = api.scrapes.run(move || Ok(metrics.render())).await?;
+    Ok(text(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", rendered))
 }
 
 #[cfg(test)]

@@ -1,32 +1,35 @@
-//! `/job/{name}`, `/job-schedules/{name}` and `/jobs/status` (reference §1.14).
+//! Serves `/job/{name}`, `/job-schedules/{name}` and `/jobs/status`.
 
 mod request;
 pub(super) mod views;
 
 use std::sync::Arc;
 
-use http::{HeaderName, HeaderValue, Response, StatusCode};
+use bytes::Bytes;
+use http::uri::PathAndQuery;
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 use slimfaas_config::jobs::is_name;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunRequest, ScheduleRequest};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::jobs::{JobCall, StoredRun};
+use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::pages::Untrusted;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::router::JobAction;
+use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility::is_inside;
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::state::queue::command::Limit;
 use slimfaas_table::cluster::jobs::RunName;
 use slimfaas_table::cluster::logs::{LogError, LogReader};
+use slimfaas_telemetry::trace::TraceContext;
 
 use self::request::JobRequest;
-use super::{BlockingWork, json, no_content, text, unavailable};
+use super::{Api, BlockingWork, json, no_content, text, unavailable};
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::{Jobs, JobsError};
 use crate::jobs::resolve::{Requester, resolve};
@@ -40,7 +43,111 @@ struct Id {
     id: String,
 }
 
-pub(super) async fn answer(
+/// A request for `/job/{name}/…`, `/job-schedules/{name}/…` or `/jobs/status`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct JobRoute<'a> {
+    /// The job's name; empty for all jobs.
+    pub(super) name: &'a str,
+    pub(super) action: JobAction<'a>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JobAction<'a> {
+    StatusAll,
+    List,
+    Run,
+    Delete(&'a str),
+    Logs { id: &'a str, follow: bool },
+    Schedules,
+    Schedule,
+    Unschedule(&'a str),
+}
+
+/// Parses a job route; returns `None` for other paths.
+pub(super) fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Option<Result<JobRoute<'a>, Rejection>> {
+    let path = target.path();
+    let one = |allowed, name, action| allow(method, allowed).map(|()| JobRoute { name, action });
+    let read_or_post = |name, read, post| {
+        let action = if method == Method::POST { post } else { read };
+        one("GET, HEAD, POST", name, action)
+    };
+    if matches!(path, "/jobs/status" | "/status-jobs") {
+        return Some(one("GET, HEAD", "", JobAction::StatusAll));
+    }
+    let (rest, is_schedule) = match (path.strip_prefix("/job/"), path.strip_prefix("/job-schedules/")) {
+        (Some(rest), _) => (rest, false),
+        (_, Some(rest)) => (rest, true),
+        (None, None) => return None,
+    };
+    let parts: Vec<&str> = rest.split('/').collect();
+    let follow = target
+        .query()
+        .is_some_and(|query| query.split('&').any(|pair| matches!(pair, "follow" | "follow=true" | "follow=1")));
+    Some(match (parts.as_slice(), is_schedule) {
+        ([""] | ["", ..], _) => Err(Rejection::NotFound),
+        ([name], false) => read_or_post(name, JobAction::List, JobAction::Run),
+        ([name, id], false) => one("DELETE", name, JobAction::Delete(id)),
+        ([name, id, "logs"], false) => one("GET, HEAD", name, JobAction::Logs { id, follow }),
+        ([name], true) => read_or_post(name, JobAction::Schedules, JobAction::Schedule),
+        ([name, id], true) => one("DELETE", name, JobAction::Unschedule(id)),
+        _ => Err(Rejection::NotFound),
+    })
+}
+
+impl JobAction<'_> {
+    /// Returns whether the action changes something, or shows logs or the arguments and variables of schedules.
+    pub(super) fn needs_administrator(self) -> bool {
+        !matches!(self, Self::StatusAll | Self::List)
+    }
+}
+
+/// A job request with its caller and body.
+struct JobCall<'a> {
+    route: JobRoute<'a>,
+    caller: Caller,
+    /// The request may use every job.
+    is_admin: bool,
+    /// The body; empty if the route takes none.
+    body: Bytes,
+    /// Trace context of the requested run.
+    trace: Option<TraceContext>,
+}
+
+/// Response extension with the id of the run that was stored.
+#[derive(Clone, Copy)]
+struct StoredRun(RunId);
+
+/// Identifies the caller, reads the body if the route takes one, and answers.
+pub(super) async fn serve(
+    api: &Api,
+    mut request: OwnRequest<'_>,
+    route: JobRoute<'_>,
+) -> Result<Response<Body>, OwnFailure> {
+    let caller = request.caller().await;
+    let is_admin = api.tokens.is_authorized(request.head);
+    let body = if matches!(route.action, JobAction::Run | JobAction::Schedule) {
+        // The body is read only if the job exists and the caller is authorized.
+        let jobs = api.jobs.as_ref().ok_or(Rejection::NotFound)?;
+        let id = named(jobs, route.name)?;
+        permitted(jobs.definitions.find(&id), &id, &caller, is_admin)?;
+        request.read_body(id, jobs.limits.request_bytes).await?
+    } else {
+        Bytes::new()
+    };
+    let trace = if route.action == JobAction::Run { request.begin_send(route.name) } else { None };
+    let answer = match &api.jobs {
+        // Jobs exist, but the store is corrupt.
+        None if api.readiness.impairment().is_some() => Err(Rejection::QueueUnavailable),
+        jobs => answer(jobs.as_ref(), &api.logs, &api.reads, JobCall { route, caller, is_admin, body, trace }).await,
+    };
+    let response = answer.unwrap_or_else(Rejection::into_response);
+    if let Some(StoredRun(run)) = response.extensions().get() {
+        request.end_send(run.to_string());
+    }
+    Ok(response)
+}
+
+async fn answer(
     jobs: Option<&Jobs>,
     logs: &LogReader,
     reads: &BlockingWork,
@@ -87,7 +194,7 @@ pub(super) async fn answer(
         JobAction::Schedule => schedule(jobs, &call, &id, &permitted()?).await,
         JobAction::Unschedule(schedule) => {
             permitted()?;
-            let schedule = RequestId::parse(schedule).ok_or(Rejection::NotFound)?;
+            let schedule = ScheduleId::parse(schedule).ok_or(Rejection::NotFound)?;
             let view = reads.run(move || reader.store.jobs().map_err(unavailable)).await;
             let known = view?.schedules.remove(&schedule);
             // Schedules of a definition cannot be deleted.
@@ -95,14 +202,6 @@ pub(super) async fn answer(
             found(jobs.unschedule(schedule).await.map_err(refused)?).map(|()| no_content())
         }
     }
-}
-
-/// Finds the job and authorizes the caller before the body is read.
-pub(super) fn find(jobs: Option<&Jobs>, name: &str, caller: &Caller, is_admin: bool) -> Result<FunctionId, Rejection> {
-    let jobs = jobs.ok_or(Rejection::NotFound)?;
-    let id = named(jobs, name)?;
-    permitted(jobs.definitions.find(&id), &id, caller, is_admin)?;
-    Ok(id)
 }
 
 fn named(jobs: &Jobs, name: &str) -> Result<FunctionId, Rejection> {
@@ -144,8 +243,8 @@ async fn find_run(
     jobs: &Jobs,
     job: &FunctionId,
     id: &str,
-) -> Result<(RequestId, RunPhase), Rejection> {
-    let id = RequestId::parse(id).ok_or(Rejection::NotFound)?;
+) -> Result<(RunId, RunPhase), Rejection> {
+    let id = RunId::parse(id).ok_or(Rejection::NotFound)?;
     let store = jobs.store.clone();
     let run = reads.run(move || store.jobs().map_err(unavailable)).await?.runs.remove(&id);
     let run = run.filter(|run| run.job == *job && !matches!(run.phase, RunPhase::Deleting { .. }));
@@ -193,7 +292,7 @@ fn checked(
     Ok(spec)
 }
 
-fn accepted(status: StatusCode, id: RequestId, job: &FunctionId, ignored: &[String]) -> Response<Body> {
+fn accepted(status: StatusCode, id: impl ToString, job: &FunctionId, ignored: &[String]) -> Response<Body> {
     let mut response = json(&Id { id: id.to_string() });
     *response.status_mut() = status;
     if !ignored.is_empty() {
@@ -210,7 +309,7 @@ async fn read_logs(
     jobs: &Jobs,
     logs: &LogReader,
     job: &FunctionId,
-    id: RequestId,
+    id: RunId,
     phase: RunPhase,
     follow: bool,
 ) -> Result<Response<Body>, Rejection> {

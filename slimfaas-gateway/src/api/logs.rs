@@ -3,27 +3,21 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
-use slimfaas_model::function::FunctionId;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::cluster::logs::{LogError, LogReader, ReplicaLog};
+use slimfaas_table::cluster::logs::{LogError, ReplicaLog};
 
-use super::text;
+use super::{Api, text};
 
 /// Lines that are shown unless the reader asks for a number.
 const LINES: u32 = 1000;
 
-/// The caller is already authorized.
-pub(super) async fn answer(
-    cluster: &Arc<dyn Cluster>,
-    logs: &LogReader,
-    function: &FunctionId,
-    query: Option<&str>,
-) -> Result<Response<Body>, Rejection> {
+/// Streams the logs of a function to a caller that is already authorized.
+pub(super) async fn answer(api: &Api, name: &str, query: Option<&str>) -> Result<Response<Body>, Rejection> {
+    let function = api.table.view().route(name).ok_or(Rejection::NotFound)?.id.clone();
     let wanted = parse(query)?;
-    let (cluster, id) = (Arc::clone(cluster), function.clone());
-    match logs.read(async move { cluster.logs(&id, &wanted).await }).await {
+    let (cluster, id) = (Arc::clone(&api.cluster), function.clone());
+    match api.logs.read(async move { cluster.logs(&id, &wanted).await }).await {
         Ok(chunks) => {
             let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", String::new());
             *response.body_mut() = Body::chunks(chunks);
@@ -38,7 +32,7 @@ pub(super) async fn answer(
     }
 }
 
-/// `?pod=&container=&previous=&follow=&tail=`
+/// Parses `?pod=&container=&previous=&follow=&tail=`.
 fn parse(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
     let mut wanted = ReplicaLog { tail: Some(LINES), ..ReplicaLog::default() };
     for pair in query.into_iter().flat_map(|query| query.split('&')) {

@@ -1,17 +1,18 @@
-//! The page at `/` of the gateway's port, for everybody: which public functions there are, and where the dashboard is.
+//! The public landing page at `/` of the gateway's port. It lists public functions and points to the dashboard.
 //!
 //! Pages of functions have the same origin, so it neither asks for a token nor needs a script.
 
 use std::fmt::Write as _;
 
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::rejection::Rejection;
 use slimfaas_table::view::{Function, View};
 
-use super::text;
+use super::{Api, text};
 
-/// Functions on the page: it is made for each request.
+/// Maximum number of functions on the page, which is rendered for each request.
 const ROWS_MAX: usize = 200;
 
 const POLICY: &str =
@@ -22,7 +23,19 @@ const HEAD: &str = include_str!("page.html");
 /// Seconds until the browser loads the page again, while a function starts.
 const REFRESH: HeaderName = HeaderName::from_static("refresh");
 
-pub(super) fn show(view: &View) -> Response<Body> {
+/// Shows the page, or wakes the public function that its form posts as `?wake={name}`.
+pub(super) fn answer(api: &Api, method: &Method, query: Option<&str>) -> Result<Response<Body>, Rejection> {
+    if !api.has_pages {
+        return Err(Rejection::NotFound);
+    }
+    let view = api.table.view();
+    let wake = query.filter(|_| method == Method::POST).and_then(|query| query.strip_prefix("wake="));
+    let Some(name) = wake else { return Ok(show(&view)) };
+    api.wake_now(view.route(name).filter(|function| is_public(function)).ok_or(Rejection::NotFound)?);
+    Ok(reload())
+}
+
+fn show(view: &View) -> Response<Body> {
     let public = || view.functions().iter().filter(|function| is_public(function));
     let mut html = HEAD.to_owned();
     for function in public().take(ROWS_MAX) {
@@ -46,14 +59,14 @@ pub(super) fn show(view: &View) -> Response<Body> {
     response
 }
 
-/// After a function was woken: the browser loads the page again.
-pub(super) fn reload() -> Response<Body> {
+/// Redirects the browser back to the page.
+fn reload() -> Response<Body> {
     let mut response = text(StatusCode::SEE_OTHER, "text/plain", String::new());
     response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("./"));
     response
 }
 
-pub(super) fn is_public(function: &Function) -> bool {
+fn is_public(function: &Function) -> bool {
     function.spec.default_visibility == Visibility::Public
 }
 

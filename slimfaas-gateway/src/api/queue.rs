@@ -2,19 +2,22 @@
 
 use std::time::Duration;
 
-use http::Response;
+use http::{Method, Response};
 use serde::Serialize;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{self, StoredRequest};
+use slimfaas_model::request::{self, RequestPayload};
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::router::QueueAction;
+use slimfaas_proxy::router::allow;
+use slimfaas_proxy::visibility;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::queue::element::{AttemptEnd, AttemptRecord, RequestPhase};
-use slimfaas_store::{Store, StoredElement};
+use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, RequestPhase};
+use slimfaas_store::{RequestRecord, Store};
 
-use super::{BlockingWork, json, no_content, unavailable};
+use super::{Api, BlockingWork, json, no_content, unavailable};
+use crate::history::{History, HistoryKind};
 
 /// Dead letters per page.
 const PAGE: usize = 100;
@@ -63,13 +66,13 @@ struct FoundRequest {
     function: String,
     namespace: String,
     #[serde(flatten)]
-    element: QueuedRequestView,
+    queued: QueuedRequestView,
 }
 
 impl FoundRequest {
-    fn of(found: &StoredElement, element: QueuedRequestView) -> Self {
+    fn of(found: &RequestRecord, queued: QueuedRequestView) -> Self {
         let FunctionId { namespace, name } = &found.function;
-        Self { function: name.to_string(), namespace: namespace.to_string(), element }
+        Self { function: name.to_string(), namespace: namespace.to_string(), queued }
     }
 }
 
@@ -93,7 +96,7 @@ struct RequestView {
     path_and_query: String,
     headers: Vec<(String, String)>,
     body_bytes: u64,
-    /// The beginning, if it is text.
+    /// The start of the body, if it is text.
     body: Option<String>,
 }
 
@@ -111,8 +114,112 @@ struct Changed {
     changed: u64,
 }
 
-/// The caller is already authorized.
+/// A request for `/async-functions/{name}/…`, open to callers that may call the function's private paths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct QueueRoute<'a> {
+    pub(super) name: &'a str,
+    pub(super) action: QueueAction<'a>,
+    pub(super) query: Option<&'a str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueueAction<'a> {
+    Depths,
+    /// Deletes the requests that wait for a slot.
+    Purge,
+    QueuedRequest(&'a str),
+    DeadLetters,
+    DeadLetter(&'a str),
+    Replay(&'a str),
+    ReplayAll,
+    Delete(&'a str),
+    DeleteAll,
+    Pause,
+    Resume,
+}
+
+/// Parses the path segments after `/async-functions/{name}`.
+pub(super) fn route<'a>(
+    method: &Method,
+    name: &'a str,
+    rest: &[&'a str],
+    query: Option<&'a str>,
+) -> Result<QueueRoute<'a>, Rejection> {
+    let one = |allowed, action| allow(method, allowed).map(|()| action);
+    let read_or_delete = |read, delete| {
+        allow(method, "GET, HEAD, DELETE").map(|()| if method == Method::DELETE { delete } else { read })
+    };
+    let action = match *rest {
+        ["queue"] => read_or_delete(QueueAction::Depths, QueueAction::Purge),
+        ["elements", id] => one("GET, HEAD", QueueAction::QueuedRequest(id)),
+        ["dead-letters"] => read_or_delete(QueueAction::DeadLetters, QueueAction::DeleteAll),
+        ["dead-letters", "replay"] => one("POST", QueueAction::ReplayAll),
+        ["dead-letters", id] => read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id)),
+        ["dead-letters", id, "replay"] => one("POST", QueueAction::Replay(id)),
+        ["pause"] => one("POST", QueueAction::Pause),
+        ["resume"] => one("POST", QueueAction::Resume),
+        _ => Err(Rejection::NotFound),
+    }?;
+    Ok(QueueRoute { name, action, query })
+}
+
+impl QueueAction<'_> {
+    /// Returns whether the action changes the queue or shows the content of a request.
+    pub(super) fn needs_administrator(self) -> bool {
+        !matches!(self, Self::Depths | Self::QueuedRequest(_) | Self::DeadLetters)
+    }
+}
+
+/// Checks that the caller may see and change the function's queue. Only operators may once the function is removed.
+pub(super) async fn authorize(api: &Api, request: &OwnRequest<'_>, name: &str) -> Result<FunctionId, Rejection> {
+    let function = api.table.view().route(name).cloned();
+    if api.tokens.is_authorized(request.head) {
+        let id = function.map(|function| function.id.clone()).or_else(|| find_queue(api, name));
+        return id.ok_or(Rejection::NotFound);
+    }
+    let function = visibility::authorize_private(request.caller().await, function)?;
+    request.pages().check_administration(request.head)?;
+    Ok(function.id.clone())
+}
+
+/// Finds a stored queue by the name of its function, which may no longer exist.
+fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
+    let view = api.table.view();
+    let is_named = |id: &FunctionId| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name;
+    api.store.as_ref()?.queues().into_iter().map(|queue| queue.id).find(is_named)
+}
+
+/// Answers a caller that is already authorized.
 pub(super) async fn answer(
+    api: &Api,
+    function: &FunctionId,
+    route: QueueRoute<'_>,
+) -> Result<Response<Body>, Rejection> {
+    let response = perform(api.store.as_ref(), &api.reads, function, route.action, route.query).await?;
+    record_action(&api.history, function, route.action);
+    Ok(response)
+}
+
+/// Records a successful action in the function's history.
+fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
+    let (text, request) = match action {
+        QueueAction::Replay(request) => ("Dead letter replayed", Some(request)),
+        QueueAction::ReplayAll => ("All dead letters replayed", None),
+        QueueAction::Delete(request) => ("Dead letter deleted", Some(request)),
+        QueueAction::DeleteAll => ("All dead letters deleted", None),
+        QueueAction::Purge => ("Queue emptied by an operator", None),
+        QueueAction::Pause => ("Queue paused by an operator", None),
+        QueueAction::Resume => ("Queue resumed by an operator", None),
+        QueueAction::Depths | QueueAction::QueuedRequest(_) | QueueAction::DeadLetters | QueueAction::DeadLetter(_) => {
+            return;
+        }
+    };
+    tracing::info!(function = %id, request, "{}", text.to_lowercase());
+    history.note(id, HistoryKind::Operator, text.to_owned(), request.map(str::to_owned));
+}
+
+/// Reads or changes the queue in the store.
+async fn perform(
     store: Option<&Store>,
     reads: &BlockingWork,
     function: &FunctionId,
@@ -129,11 +236,11 @@ pub(super) async fn answer(
         }
         QueueAction::QueuedRequest(id) => {
             let id = parsed(id)?;
-            reads.run(move || element(&reader, &of, id)).await.map(|element| json(&element))
+            reads.run(move || queued_request(&reader, &of, id)).await.map(|queued| json(&queued))
         }
         QueueAction::DeadLetter(id) => {
             let id = parsed(id)?;
-            reads.run(move || dead_letter(&reader, &of, id)).await.map(|element| json(&element))
+            reads.run(move || dead_letter(&reader, &of, id)).await.map(|queued| json(&queued))
         }
         QueueAction::DeadLetters => {
             let cursor = cursor(query)?;
@@ -157,12 +264,10 @@ pub(super) async fn answer(
         }
         QueueAction::Pause => pause(store, function, true).await,
         QueueAction::Resume => pause(store, function, false).await,
-        // Needs no store.
-        QueueAction::History => Err(Rejection::NotFound),
     }
 }
 
-/// A request of any function, or one that has ended lately.
+/// Finds a queued request of any function by id, including recently completed ones.
 pub(super) async fn find_anywhere(
     store: Option<&Store>,
     reads: &BlockingWork,
@@ -172,7 +277,7 @@ pub(super) async fn find_anywhere(
     let id = parsed(id)?;
     super::catch_up(store).await?;
     let reader = store.clone();
-    let find = move || match reader.element(id).map_err(unavailable)? {
+    let find = move || match reader.queued_request(id).map_err(unavailable)? {
         Some(found) => Ok(FoundRequest::of(&found, view(&found))),
         None => {
             let ended = reader.ended(id).ok_or(Rejection::NotFound)?;
@@ -205,27 +310,27 @@ fn parsed(id: &str) -> Result<RequestId, Rejection> {
     RequestId::parse(id).ok_or(Rejection::NotFound)
 }
 
-fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<StoredElement, Rejection> {
-    let found = store.element(id).map_err(unavailable)?;
+fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
+    let found = store.queued_request(id).map_err(unavailable)?;
     found.filter(|found| found.function == *function).ok_or(Rejection::NotFound)
 }
 
-fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<StoredElement, Rejection> {
-    Some(find(store, function, id)?).filter(StoredElement::is_dead).ok_or(Rejection::NotFound)
+fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
+    Some(find(store, function, id)?).filter(RequestRecord::is_dead).ok_or(Rejection::NotFound)
 }
 
-fn element(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
+fn queued_request(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     find(store, function, id).map(|found| view(&found))
 }
 
 fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
     let request = store.request(found.id).map_err(unavailable)?;
-    let request = request.and_then(|bytes| StoredRequest::decode(bytes).ok()).map(request_view);
+    let request = request.and_then(|bytes| RequestPayload::decode(bytes).ok()).map(request_view);
     Ok(QueuedRequestView { request, ..view(&found) })
 }
 
-/// The start of the page.
+/// Parses the pagination cursor `?after=`.
 fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
     let after = query.into_iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("after="));
     let Some(text) = after else { return Ok(0) };
@@ -269,9 +374,9 @@ async fn pause(store: &Store, function: &FunctionId, paused: bool) -> Result<Res
     command(store, Command::Pause { function: function.clone(), paused }).await.map(|_| no_content())
 }
 
-fn view(found: &StoredElement) -> QueuedRequestView {
-    let element = &found.element;
-    let state = match element.phase {
+fn view(found: &RequestRecord) -> QueuedRequestView {
+    let queued = &found.queued;
+    let state = match queued.phase {
         RequestPhase::Ready => "Ready",
         RequestPhase::Running { .. } => "Running",
         RequestPhase::Accepted { .. } => "Accepted",
@@ -281,10 +386,10 @@ fn view(found: &StoredElement) -> QueuedRequestView {
     QueuedRequestView {
         id: found.id.to_string(),
         state,
-        enqueued_at: time(element.enqueued_ms),
-        bytes: element.bytes,
-        tries: element.tries,
-        attempts: element.history.iter().map(attempt_view).collect(),
+        enqueued_at: time(queued.enqueued_ms),
+        bytes: queued.bytes,
+        tries: queued.tries,
+        attempts: queued.history.iter().map(attempt_view).collect(),
         request: None,
     }
 }
@@ -310,7 +415,7 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     }
 }
 
-fn request_view(stored: StoredRequest) -> RequestView {
+fn request_view(stored: RequestPayload) -> RequestView {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (body_bytes, body) = match &stored.body {
         request::QueuedBody::Inline(bytes) => {

@@ -1,4 +1,4 @@
-//! `/status-functions` and `/status-function/{name}` (reference §1.11).
+//! Serves `/status-functions` and `/status-function/{name}`.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,7 @@ use slimfaas_table::view::Function;
 
 use super::json;
 
-/// The original's five fields in its order and casing. Additional fields follow if they are not empty.
+/// The five fields of SlimFaas (.NET), in its order and casing. Additional fields follow if they are not empty.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Status<'a> {
@@ -24,13 +24,13 @@ struct Status<'a> {
     pod_type: &'static str,
     visibility: &'static str,
     name: &'a str,
-    /// Of a function that scales by demand.
+    /// Desired replicas, if the function scales by demand.
     #[serde(skip_serializing_if = "Option::is_none")]
     wanted_replicas: Option<u32>,
-    /// Ready replicas that are frozen, of a function that may be.
+    /// Ready replicas that are frozen, if freezing is enabled for the function.
     #[serde(skip_serializing_if = "Option::is_none")]
     number_frozen: Option<u32>,
-    /// Another program that sets the replicas.
+    /// The external autoscaler that sets the replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     scaled_by: Option<String>,
     /// Invalid annotations and unmet dependencies.
@@ -39,7 +39,7 @@ struct Status<'a> {
 }
 
 impl<'a> Status<'a> {
-    /// `unmet`: problems with dependencies of all functions.
+    /// Builds a function's status. `unmet` lists the dependency problems of all functions.
     fn of(function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
         let unmet = unmet.iter().filter(|(id, _)| *id == function.id).map(|(_, problem)| problem);
         Self {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_are_those_of_the_original_in_its_casing() {
+    fn fields_and_casing_match_slimfaas_dotnet() {
         let table = Table::new("default");
         table.put(report("fibonacci", Vec::new()));
         let view = table.view();

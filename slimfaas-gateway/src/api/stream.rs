@@ -38,13 +38,13 @@ use super::text;
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const MESSAGES: usize = 16;
 
-/// A message has a beginning of its own for each access, and a rest that all viewers share.
+/// Channel capacity in chunks. A message has two: a prefix per access level, and a rest that all viewers share.
 const CHUNKS: usize = 2 * MESSAGES;
 
 /// A comment at this interval keeps proxies from closing a quiet stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often requests are counted without viewers, so that the first one sees their rate at once.
+/// Interval for reading request counters without viewers, so that the first viewer sees rates at once.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Browsers reconnect after a second.
@@ -59,7 +59,7 @@ type ViewerGrant = Grant<(), Revocation>;
 #[derive(Clone)]
 pub(crate) struct StatusStream {
     joining: mpsc::UnboundedSender<Viewer>,
-    /// Viewers without a token cannot displace those with one.
+    /// Budget for viewers without a token, separate so that they cannot displace those with one.
     anonymous: Arc<Budget<(), Revocation>>,
     known: Arc<Budget<(), Revocation>>,
 }
@@ -152,7 +152,7 @@ impl StatusWorker {
 struct Broadcast {
     collector: StatusCollector,
     viewers: Vec<Viewer>,
-    /// What the viewers have.
+    /// The reading that was last sent to viewers.
     last: Option<LastReading>,
 }
 
@@ -164,7 +164,7 @@ struct LastReading {
 }
 
 impl Broadcast {
-    /// `is_due`: it is time for a new reading. Otherwise new viewers get the last one.
+    /// Sends updates to viewers. It takes a new reading if `is_due`; otherwise new viewers get the last one.
     fn step(&mut self, is_due: bool) {
         self.viewers.retain(|viewer| !viewer.chunks.is_closed() && !viewer.grant.holding().is_revoked());
         if self.viewers.is_empty() {
@@ -205,8 +205,8 @@ impl Viewer {
             return;
         };
         let begin = format!("event: {event}\ndata: {{\"Access\":\"{}\",", self.access.as_str());
-        for (chunk, place) in [Bytes::from(begin), shared.clone()].into_iter().zip(free) {
-            place.send(chunk);
+        for (chunk, permit) in [Bytes::from(begin), shared.clone()].into_iter().zip(free) {
+            permit.send(chunk);
         }
         (self.is_behind, self.sent) = (false, now);
     }
@@ -265,7 +265,7 @@ impl StatusReading {
         }
     }
 
-    /// What every client may see.
+    /// Returns the part of the state that needs no token.
     fn public_state(&self, has_pages: bool) -> StateObject<'_> {
         let is_public = |row: &&FunctionRow| row.function.spec.default_visibility == Visibility::Public;
         StateObject {

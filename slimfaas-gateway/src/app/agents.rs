@@ -17,14 +17,14 @@ use slimfaas_scaler::WakeHandle;
 use slimfaas_table::Table;
 use tokio::sync::watch;
 
-/// How long an agent's request waits for a change. Shorter than the agent's own timeout.
+/// Maximum time that an agent's long poll waits for a change. It is shorter than the agent's own timeout.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often the gateways are checked for running node agents, which is not signaled.
+/// Poll interval for checking that all gateways have a running node agent.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for asking another gateway whether its connections are tagged. One that does not answer counts as gone.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sent between gateways. Requests of agents are empty or a digest.
+/// The query that gateways send each other. Requests of agents are empty or a digest.
 const ARE_YOU_TAGGED: &[u8] = b"?";
 const YES: &[u8] = b"+";
 const NO: &[u8] = b"-";
@@ -59,7 +59,7 @@ impl AgentService {
         tokio::time::timeout(POLL_TIMEOUT, changed).await.unwrap_or_default()
     }
 
-    /// Guards would reject connections of a gateway on a node without an agent.
+    /// Returns whether every gateway's node has an agent. Guards would reject connections of a gateway without one.
     async fn all_gateways_are_tagged(&self) -> bool {
         if !net::kernel_identifies_callers() {
             return false;
@@ -90,10 +90,10 @@ impl PeerService for AgentService {
     }
 }
 
-/// Takes over which pods are frozen, and says which ones may be.
+/// Records which pods are frozen, and tells agents which ones may be.
 pub(super) struct FreezeService {
     pub(super) functions: Arc<Table>,
-    /// Whether `functions` is complete.
+    /// True if `functions` is complete.
     pub(super) is_listed: watch::Receiver<bool>,
     pub(super) wake: WakeHandle,
 }

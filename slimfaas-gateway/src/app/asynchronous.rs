@@ -26,7 +26,7 @@ use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
 use slimfaas_store::{DiskWriter, Effects, LOG_BYTES, Store, StoreError, StoreOptions, StoreWorker};
 use slimfaas_table::Table;
 use slimfaas_table::wake::Wake;
-use slimfaas_telemetry::metrics::Stored;
+use slimfaas_telemetry::metrics::StoreMetricsSource;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -37,7 +37,7 @@ use crate::queue::intake::QueueIntake;
 use crate::queue::removed;
 use crate::queue::worker::QueueWorker;
 
-/// After this time with an empty list of peers, a node without a log assumes that it is alone.
+/// Time with an empty peer list after which a gateway without a log assumes that it is alone.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
 /// A gateway may become ready without a leader after this time. Longer than an election, and than new gateways take to
@@ -48,7 +48,7 @@ const LIMITS_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LIMITS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For the remaining nodes to fetch bodies from this one.
+/// Maximum wait at shutdown for peers to fetch body files from this gateway.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Default limit of all queued requests on large disks.
@@ -56,22 +56,30 @@ const TOTAL_BYTES_MAX: u64 = 8 << 30;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-const TAKES_PART_INTERVAL: Duration = Duration::from_millis(100);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// For the leader to make this node a voter. It does so within seconds, unless it waits for a further node so that the
-/// number of voters remains odd.
+/// Maximum wait for the leader to make this gateway a voter. That takes seconds, unless the leader waits for another
+/// peer to keep the number of voters odd.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reported by `/ready` if nothing can be stored.
+/// The message that `/ready` reports if the store is corrupt.
 pub(super) const CORRUPT: &str = "asynchronous calls and jobs are unavailable: the store is corrupt, see the log";
 
-/// In the store's directory.
+/// Subdirectory of the store's directory for body files.
 const BODIES_DIR: &str = "bodies";
 
+/// The reason why the storage for queued requests cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum AsynchronousError {
+    /// A directory cannot be created or inspected.
     #[error("cannot use {dir} for queued requests: is it a directory that this process may write?")]
-    Directory { dir: PathBuf, source: io::Error },
+    Directory {
+        /// Path of the directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -87,7 +95,7 @@ pub(super) struct Asynchronous {
     body_bytes: u64,
     effects: Effects,
     limits: QueueQuota,
-    /// Whether the peers are known. `None`: there are none.
+    /// True if the peers are known. `None`: there are none.
     listed: Option<watch::Receiver<bool>>,
     others: OtherGateways,
 }
@@ -96,7 +104,7 @@ pub(super) struct Asynchronous {
 #[derive(Clone)]
 struct OtherGateways {
     peers: watch::Receiver<Arc<[Peer]>>,
-    /// Names of those that run and cannot be reached.
+    /// Names of peers that are running but unreachable.
     unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
 }
 
@@ -122,7 +130,7 @@ impl OtherGateways {
             for peer in now.iter().filter(|peer| !before.contains(peer)) {
                 tracing::error!(
                     %peer,
-                    "cannot reach another gateway that runs; requests are stored only if it belongs to the same store: \
+                    "cannot reach a running peer; requests are stored only if it belongs to the same store: \
                      check that all gateways have the same key, and that network policies let them reach the peer port"
                 );
             }
@@ -207,7 +215,7 @@ impl Asynchronous {
         })
     }
 
-    /// `memory_bytes`: the limit of all bodies in memory.
+    /// Creates the intake for queued requests. `memory_bytes` is the limit of all bodies in memory.
     pub(super) fn intake(&self, memory_bytes: u64) -> QueueIntake {
         let (store, bodies, stats) = (self.store.clone(), self.bodies.clone(), Arc::clone(&self.stats));
         QueueIntake::new(store, bodies, self.limits, self.body_bytes, memory_bytes, stats)
@@ -296,7 +304,7 @@ async fn report_readiness(
     let mut lost = store.lost();
     let is_lost = tokio::select! {
         biased;
-        () = takes_part(&store, &bodies) => false,
+        () = wait_until_joined(&store, &bodies) => false,
         () = wait_or_pending(&mut lost, |lost| *lost) => true,
         () = others.none_is_ready() => {
             tracing::warn!("no leader among the gateways: ready for synchronous requests only");
@@ -309,15 +317,15 @@ async fn report_readiness(
     }
     drop(follows);
     if is_lost {
-        takes_part(&store, &bodies).await;
+        wait_until_joined(&store, &bodies).await;
         readiness.impair(None);
     }
     store_limits(&store, limits, LIMITS_TIMEOUT).await;
 }
 
-/// Waits until this node has a leader, its vote, and the bodies of queued requests: a rollout continues once it is ready,
-/// and the next node may lose its disk.
-async fn takes_part(store: &Store, bodies: &Bodies) {
+/// Waits until this node has a leader, its vote, and the bodies of queued requests: a rollout continues once it is
+/// ready, and the next node may lose its disk.
+async fn wait_until_joined(store: &Store, bodies: &Bodies) {
     let mut role = store.role();
     loop {
         if role.wait_for(|role| role.leader.is_some()).await.is_err() {
@@ -327,7 +335,7 @@ async fn takes_part(store: &Store, bodies: &Bodies) {
         if store.catch_up(CATCH_UP_TIMEOUT).await.is_ok() && !store.replaces_a_voter() {
             break;
         }
-        tokio::time::sleep(TAKES_PART_INTERVAL).await;
+        tokio::time::sleep(JOIN_POLL_INTERVAL).await;
     }
     let _late = tokio::time::timeout(VOTE_TIMEOUT, role.wait_for(|role| role.votes)).await.is_err();
     bodies.fetch_all().await;
@@ -348,17 +356,17 @@ async fn store_limits(store: &Store, limits: QueueQuota, timeout: Duration) {
     }
 }
 
-/// By default, queued requests take at most a quarter of the disk: a node that receives a snapshot has them twice, and the
-/// log, events and uploads need the rest.
+/// Resolves the queue limits. By default, queued requests take at most a quarter of the disk: a gateway that receives a
+/// snapshot has them twice, and the log, events and uploads need the rest.
 fn limits(options: &QueueLimits, disk_bytes: u64) -> QueueQuota {
     let total_bytes = options.total_bytes.unwrap_or((disk_bytes / 4).min(TOTAL_BYTES_MAX));
     let function_bytes = options.function_bytes.unwrap_or(total_bytes / 2);
     QueueQuota {
-        function_elements: options.function_elements,
+        function_requests: options.function_requests,
         function_bytes,
-        total_elements: options.total_elements,
+        total_requests: options.total_requests,
         total_bytes,
-        dead_elements: options.dead_elements,
+        dead_letters: options.dead_letters,
         // Dead letters count as bytes of the function, most of which should remain for requests that can be delivered.
         dead_bytes: function_bytes / 4,
         dead_age_ms: u64::try_from(options.dead_age.as_millis()).unwrap_or(u64::MAX),
@@ -383,7 +391,7 @@ impl Transport for NoPeers {
 /// The store's metrics.
 pub(super) struct StoreMetrics(pub(super) Store, pub(super) Bodies);
 
-impl Stored for StoreMetrics {
+impl StoreMetricsSource for StoreMetrics {
     fn queues(&self) -> Vec<QueueDepths> {
         let depths = |queue: FunctionQueue| QueueDepths {
             function: queue.id.name.to_string(),
@@ -438,7 +446,7 @@ impl Stored for StoreMetrics {
 mod tests {
     use slimfaas_store::state::queue::command::{Limit, Reply};
     use slimfaas_store::test_util::bodies;
-    use slimfaas_store::test_util::cluster::{Cluster, WAIT, enqueue};
+    use slimfaas_store::test_util::cluster::{StoreCluster, WAIT, enqueue};
 
     use super::*;
 
@@ -448,11 +456,11 @@ mod tests {
         #[track_caller]
         fn check(disk: u64, total: Option<u64>, function: Option<u64>, expected: [u64; 3]) {
             let options = QueueLimits {
-                function_elements: 1,
+                function_requests: 1,
                 function_bytes: function,
-                total_elements: 1,
+                total_requests: 1,
                 total_bytes: total,
-                dead_elements: 1,
+                dead_letters: 1,
                 dead_age: Duration::ZERO,
                 body_bytes: GIB,
                 disk_reserve: 0,
@@ -467,8 +475,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gateway_is_ready_once_it_has_the_bodies_of_stored_requests() {
-        let mut cluster = bodies::Cluster::of(&["a", "b", "c"]).await;
+    async fn a_gateway_is_ready_once_it_has_the_bodies_of_queued_requests() {
+        let mut cluster = bodies::BodiesCluster::of(&["a", "b", "c"]).await;
         let id = bodies::id(1);
         cluster.enqueue("a", id, &bodies::content(1)).await;
         for name in ["a", "b", "c"] {
@@ -481,7 +489,7 @@ mod tests {
         }
         let (store, missing) = (cluster.nodes["c"].store.clone(), cluster.bodies("c").clone());
         let mut ready = JoinSet::new();
-        ready.spawn(async move { takes_part(&store, &missing).await });
+        ready.spawn(async move { wait_until_joined(&store, &missing).await });
         let is_early = tokio::time::timeout(Duration::from_secs(2), ready.join_next()).await.is_ok();
         assert!(!is_early, "ready without the body");
         cluster.start("b").await;
@@ -493,18 +501,18 @@ mod tests {
             cluster.until_files(name, &[id.to_string()]).await;
             std::fs::remove_file(cluster.path(name, id)).unwrap();
         }
-        let ready = takes_part(&cluster.nodes["c"].store, cluster.bodies("c"));
+        let ready = wait_until_joined(&cluster.nodes["c"].store, cluster.bodies("c"));
         tokio::time::timeout(bodies::WAIT, ready).await.expect("it is ready");
     }
 
     #[tokio::test]
     async fn queue_limits_are_stored_once_a_majority_is_back() {
-        let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+        let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
         for name in ["b", "c"] {
             cluster.kill(name).await;
         }
         let store = cluster.store("a");
-        let limits = QueueQuota { function_elements: 0, ..QueueQuota::default() };
+        let limits = QueueQuota { function_requests: 0, ..QueueQuota::default() };
         let (tried, stored) = (store.clone(), store.clone());
         assert!(tried.propose(Command::Limits(limits), Duration::from_millis(50)).await.is_err(), "no majority");
         let mut storing = JoinSet::new();
@@ -516,6 +524,6 @@ mod tests {
             cluster.start(name).await;
         }
         tokio::time::timeout(WAIT, storing.join_next()).await.expect("the limits are stored");
-        assert_eq!(store.propose(enqueue(1, "f"), WAIT).await, Ok(Reply::Refused(Limit::FunctionElements)));
+        assert_eq!(store.propose(enqueue(1, "f"), WAIT).await, Ok(Reply::Refused(Limit::FunctionRequests)));
     }
 }

@@ -4,12 +4,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use slimfaas_config::{ClusterSource, Config};
-use slimfaas_proxy::dashboard::Dashboard;
-use slimfaas_proxy::token::RoleToken;
+use slimfaas_proxy::port_guard::PortGuard;
 use slimfaas_runtime::net;
 use slimfaas_telemetry::metrics::{Metrics, MetricsError};
 
+use crate::api::dashboard::Dashboard;
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
+use crate::api::token::{RoleToken, RoleTokens};
 use crate::app::asynchronous::Asynchronous;
 use crate::app::peers::Channel;
 use crate::app::source::FunctionSource;
@@ -18,7 +19,7 @@ use crate::history::History;
 use crate::jobs::handle::Jobs;
 
 const PORT: u16 = 5001;
-/// Beside the ports of the gateway in the local mode.
+/// Default dashboard port in local mode, next to the gateway's ports.
 const LOCAL_PORT: u16 = 30_019;
 
 /// Binds the port; `None`: this gateway has no dashboard.
@@ -33,7 +34,7 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
     };
     let listener = match config.dashboard.port {
         Some(port) => bind(port)?,
-        // Functions must be served whatever another program does with a default port.
+        // Functions must be served even if another process uses the default port.
         None => bind(if config.cluster == ClusterSource::Local { LOCAL_PORT } else { PORT }).or_else(|error| {
             tracing::warn!(%error, "the dashboard uses another port");
             bind(0)
@@ -45,12 +46,9 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
     Ok(Some(listener))
 }
 
-pub(super) fn access(config: &Config, address: Option<SocketAddr>) -> Dashboard {
-    Dashboard {
-        port: address.map(|address| address.port()),
-        access: config.dashboard.access,
-        viewer: config.viewer_token_file.clone().map(|file| RoleToken::in_file("viewer", file)).map(Arc::new),
-    }
+/// Creates the access control for the dashboard's port.
+pub(super) fn guard(config: &Config, tokens: &RoleTokens) -> Box<dyn PortGuard> {
+    Box::new(Dashboard { access: config.dashboard.access, tokens: tokens.clone() })
 }
 
 /// The status stream, and the worker that feeds it.
@@ -106,7 +104,7 @@ mod tests {
     fn the_link_has_the_token() {
         let dir = tempfile::tempdir().expect("it can be created");
         let file = dir.path().join("token");
-        slimfaas_proxy::token::create_file(&file).expect("it can be written");
+        crate::api::token::create_file(&file).expect("it can be written");
         let token = RoleToken::in_file("administrator", file);
         let secret = token.current().expect("it is valid");
         let link = |address: &str, token| link(address.parse().expect("an address"), token);

@@ -1,4 +1,4 @@
-//! Creates what exports telemetry, if the options say so.
+//! Creates the tracer and the OTLP exporter, if they are configured.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Connects the history of functions with what it follows.
+//! Reports the scaler's decisions to the metrics and the history.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use slimfaas_telemetry::metrics::Metrics;
 
 use crate::history::History;
 
-/// Everything that follows the scaler.
+/// The observers of the scaler.
 pub(super) struct ScaleLog {
     pub(super) metrics: Arc<Metrics>,
     pub(super) history: Arc<History>,

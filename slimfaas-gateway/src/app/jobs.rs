@@ -8,7 +8,7 @@ use slimfaas_config::Config;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::{JobCounts, JobDepths};
 use slimfaas_store::state::jobs::plan::RunPhase;
-use slimfaas_telemetry::metrics::{Metrics, MetricsError, ShownJobs};
+use slimfaas_telemetry::metrics::{JobMetricsSource, Metrics, MetricsError};
 use slimfaas_telemetry::tracer::Tracer;
 
 use crate::app::asynchronous::Asynchronous;
@@ -43,7 +43,7 @@ pub(super) fn open(
     Ok(Some(jobs))
 }
 
-impl ShownJobs for Jobs {
+impl JobMetricsSource for Jobs {
     fn depths(&self) -> Vec<JobDepths> {
         let mut of_jobs: BTreeMap<FunctionId, JobDepths> = BTreeMap::new();
         // Failures of the store are reported elsewhere.

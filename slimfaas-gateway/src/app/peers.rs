@@ -17,20 +17,23 @@ use tokio::sync::watch;
 
 use crate::app::agents::{AgentService, FreezeService};
 use crate::app::source::Peers;
-use crate::concurrency_limit::{ConcurrencyLimiter, PeerPort};
+use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 
 pub(super) struct Channel {
     peers: Peers,
     node: PeerNetwork,
-    /// `None`: all gateways are in this process and share their table.
+    /// Exchanges call activity with peers; `None` if all gateways are in this process and share their table.
     activity: Option<Activity>,
     concurrency_limit: Option<ConcurrencyLimiter>,
 }
 
+/// The reason why the peer port cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum PeersError {
+    /// The port cannot be bound, or its keys cannot be loaded.
     #[error(transparent)]
     Bind(#[from] BindError),
+    /// The peer metrics cannot be registered.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
 }
@@ -53,7 +56,7 @@ impl Channel {
         let activity =
             || Activity::new(&node, Arc::clone(table), peers.membership.clone(), move |function| wake.notify(function));
         let activity = (!peers.share_table).then(activity);
-        let port = || PeerPort { client: node.client(), membership: peers.membership.clone() };
+        let port = || PeerPermitTransport { client: node.client(), membership: peers.membership.clone() };
         let concurrency_limit = || ConcurrencyLimiter::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
         let concurrency_limit = (!peers.share_table).then(concurrency_limit);
         if let Some(concurrency_limit) = &concurrency_limit {
@@ -62,7 +65,7 @@ impl Channel {
         Ok(Self { peers: peers.clone(), node, activity, concurrency_limit })
     }
 
-    /// What this node may scale.
+    /// Returns this gateway's authority to scale functions.
     pub(super) fn authority(&self) -> Authority {
         let knows_all = self.activity.as_ref().map_or_else(|| self.peers.knows_all.clone(), Activity::is_complete);
         Authority::new(self.peers.leads.clone(), knows_all)
@@ -86,10 +89,10 @@ impl Channel {
 
     /// Running gateways that cannot be reached, if the cluster knows which ones run.
     pub(super) fn unreached(&self) -> Option<watch::Receiver<Arc<[Arc<str>]>>> {
-        self.activity.as_ref().filter(|_| self.peers.knows_who_runs).map(Activity::unreached)
+        self.activity.as_ref().filter(|_| self.peers.lists_only_running).map(Activity::unreached)
     }
 
-    /// `None`: all gateways are in this process.
+    /// Returns the time since each peer was last heard from; `None` if all gateways are in this process.
     pub(super) fn silence(&self) -> Option<PeerSilence> {
         self.activity.as_ref().map(Activity::silence)
     }
@@ -102,7 +105,7 @@ impl Channel {
         self.peers.desired.clone()
     }
 
-    /// Whether `membership` is known.
+    /// Returns whether `membership` is known.
     pub(super) fn is_listed(&self) -> watch::Receiver<bool> {
         self.peers.listed.clone()
     }
@@ -115,13 +118,13 @@ impl Channel {
             }
             Ok(())
         };
-        let (membership, listed, lending_end) = (self.peers.membership.clone(), self.peers.listed, end.clone());
-        let lend = async move {
+        let (membership, listed, limiter_end) = (self.peers.membership.clone(), self.peers.listed, end.clone());
+        let transfer_permits = async move {
             if let Some(concurrency_limit) = self.concurrency_limit {
-                concurrency_limit.run(membership, listed, lending_end).await;
+                concurrency_limit.run(membership, listed, limiter_end).await;
             }
             Ok(())
         };
-        tokio::try_join!(self.node.run(self.peers.membership, end), share_activity, lend).map(drop)
+        tokio::try_join!(self.node.run(self.peers.membership, end), share_activity, transfer_permits).map(drop)
     }
 }

@@ -18,7 +18,6 @@ use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_model::problem::Problem;
 use slimfaas_peer::key::{KeySource, Keys};
-use slimfaas_proxy::token;
 use slimfaas_runtime::drain;
 use slimfaas_runtime::readiness::Readiness;
 use slimfaas_table::cluster::jobs::JobRunner;
@@ -26,55 +25,61 @@ use slimfaas_table::cluster::{Cluster, ClusterFuture};
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
 use tokio::sync::watch;
 
-/// In the state directory of the local mode: the link to the dashboard stays valid over restarts.
+use crate::api::token;
+
+/// Token file in the state directory of local mode, which keeps the dashboard link valid across restarts.
 const DASHBOARD_TOKEN: &str = "dashboard-token";
 
 /// A cluster with everything that depends on its type.
 pub struct FunctionSource {
-    pub table: Arc<Table>,
-    pub cluster: Arc<dyn Cluster>,
-    /// `None`: the cluster cannot run jobs.
-    pub jobs: Option<Arc<dyn JobRunner>>,
-    pub callers: Arc<dyn CallerIndex>,
-    /// `None`: the kernel does not identify callers.
-    pub identities: Option<Identified>,
+    pub(crate) table: Arc<Table>,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    /// Runs jobs; `None` if the cluster cannot.
+    pub(crate) jobs: Option<Arc<dyn JobRunner>>,
+    pub(crate) callers: Arc<dyn CallerIndex>,
+    /// Workload identities; `None` if the kernel does not identify callers.
+    pub(crate) identities: Option<Identified>,
     /// Changes when the result of `Cluster::dependency_ready` may have changed.
-    pub dependency_changes: Option<watch::Receiver<u64>>,
-    /// `None`: there are no other gateways.
-    pub peers: Option<Peers>,
+    pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
+    /// The other gateways; `None` if this one runs alone.
+    pub(crate) peers: Option<Peers>,
     /// Runs until the signal, then stops what the cluster started. The process is not ready until the functions are
     /// known.
     pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> ClusterFuture<'static, ()> + Send>,
 }
 
 /// The identities of workloads for the kernel.
-pub struct Identified {
-    pub index: Arc<dyn IdentityIndex>,
-    /// For node agents.
-    pub table: watch::Receiver<Arc<IdentityTable>>,
+pub(crate) struct Identified {
+    pub(crate) index: Arc<dyn IdentityIndex>,
+    /// The identity table that is served to node agents.
+    pub(crate) table: watch::Receiver<Arc<IdentityTable>>,
 }
 
 /// The other gateways, and this one's role.
 #[derive(Clone)]
-pub struct Peers {
-    pub keys: KeySource,
-    /// Whether this gateway is the one that scales.
-    pub leads: watch::Receiver<bool>,
-    pub membership: watch::Receiver<Arc<[Peer]>>,
+pub(crate) struct Peers {
+    pub(crate) keys: KeySource,
+    /// True if this gateway is the one that scales.
+    pub(crate) leads: watch::Receiver<bool>,
+    pub(crate) membership: watch::Receiver<Arc<[Peer]>>,
     /// Gateways that should exist, running or not.
-    pub desired: watch::Receiver<DesiredNodes>,
-    /// Whether `membership` is known yet.
-    pub listed: watch::Receiver<bool>,
-    /// Whether this gateway sees all calls itself.
-    pub knows_all: watch::Receiver<bool>,
-    /// Whether only running gateways have an address in `membership`.
-    pub knows_who_runs: bool,
+    pub(crate) desired: watch::Receiver<DesiredNodes>,
+    /// True if `membership` is known yet.
+    pub(crate) listed: watch::Receiver<bool>,
+    /// True if this gateway sees all calls itself.
+    pub(crate) knows_all: watch::Receiver<bool>,
+    /// True if only running gateways have an address in `membership`.
+    pub(crate) lists_only_running: bool,
     /// All gateways are in this process and share the table.
-    pub share_table: bool,
+    pub(crate) share_table: bool,
 }
 
-/// Functions as child processes. Returns the configuration and the cluster of each of the manifest's nodes; the first
-/// one leads.
+/// Runs functions as child processes. Returns the configuration and the cluster of each gateway in the manifest; the
+/// first one leads.
+///
+/// # Errors
+///
+/// Fails if the state directory cannot be opened or written.
 pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Config, FunctionSource)>, StateError> {
     let state = StateDirectory::open(&manifest, clean)?;
     let mut config = config.clone();
@@ -154,12 +159,16 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
         desired: always(DesiredNodes::default()),
         listed: always(true),
         knows_all: always(true),
-        knows_who_runs: false,
+        lists_only_running: false,
         share_table: true,
     }
 }
 
-/// The list of `MOCK_KUBERNETES_FUNCTIONS`, and its ignored fields.
+/// Serves the fixed function list of `MOCK_KUBERNETES_FUNCTIONS`. Also returns warnings about ignored fields.
+///
+/// # Errors
+///
+/// Returns the problems of an invalid list or URL template.
 pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem>), Vec<Problem>> {
     let table = Table::new(&config.namespace);
     let template = UrlTemplate::parse(&config.base_function_url)
@@ -174,7 +183,7 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         desired: always(DesiredNodes::named(config.peer.nodes.iter().map(|node| node.name.as_str().into()))),
         listed: always(true),
         knows_all: always(false),
-        knows_who_runs: false,
+        lists_only_running: false,
         share_table: false,
     };
     let source = FunctionSource {
@@ -199,7 +208,11 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     Ok((source, functions.warnings))
 }
 
-/// The workloads of a Kubernetes cluster.
+/// Connects to the Kubernetes API, whose workloads are the functions.
+///
+/// # Errors
+///
+/// Fails if the identity salt or URL template is invalid, or no API client can be created.
 pub async fn kubernetes(config: &Config) -> Result<FunctionSource, KubernetesError> {
     let table = Table::new(&config.namespace);
     let salt = config.identity_salt_file.as_deref().map(read_salt).transpose()?;
@@ -232,7 +245,7 @@ pub async fn kubernetes(config: &Config) -> Result<FunctionSource, KubernetesErr
             desired: cluster.desired(),
             listed: cluster.is_listed(),
             knows_all: cluster.is_alone(),
-            knows_who_runs: true,
+            lists_only_running: true,
             share_table: false,
         }),
         worker: Box::new(move |readiness, end| {
@@ -255,19 +268,34 @@ fn read_salt(path: &Path) -> Result<Key, KubernetesError> {
     keys::parse(&text).map_err(|source| KubernetesError::Salt { file: file(), source })
 }
 
+/// The reason why Kubernetes cannot be used as the source of functions.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
+    /// The identity salt cannot be read.
     #[error("failed to read the identity salt {file}: {source}")]
-    SaltFile { file: PathBuf, source: std::io::Error },
+    SaltFile {
+        /// Path of the salt file.
+        file: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The identity salt is malformed.
     #[error("invalid identity salt {file}: {source}")]
-    Salt { file: PathBuf, source: keys::KeyFormError },
+    Salt {
+        /// Path of the salt file.
+        file: PathBuf,
+        /// The underlying error.
+        source: keys::KeyFormatError,
+    },
+    /// Connecting to the API server failed.
     #[error(transparent)]
     Connect(#[from] ConnectError),
+    /// The URL template for functions is invalid.
     #[error("invalid template for function addresses: {0}")]
     Template(#[from] UrlError),
 }
 
-/// Without a cluster that knows its pods, all callers are external.
+/// Treats all callers as external, for clusters that do not know their pods.
 struct NoCallers;
 
 impl CallerIndex for NoCallers {

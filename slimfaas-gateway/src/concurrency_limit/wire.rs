@@ -1,4 +1,4 @@
-//! What gateways ask each other about places.
+//! The messages that transfer permits between gateways. Pure.
 
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::FunctionId;
@@ -6,9 +6,9 @@ use slimfaas_model::function::FunctionId;
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) enum PermitsRequest {
-        /// Lend one place of a function.
+        /// Requests the transfer of one permit.
         Borrow(BorrowRequest) = 1,
-        /// Confirm that places of the asking gateway are not used.
+        /// Requests confirmation that the receiver uses none of the sender's permits.
         Return(ReturnRequest) = 2,
     }
 }
@@ -16,18 +16,19 @@ tagged! {
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) struct BorrowRequest {
-        /// The names of all gateways that share limits, as the asking one knows them.
+        /// Comma-separated names of the gateways that share limits, in the sender's view.
         pub(super) gateways: String,
-        /// Never used again by this process.
+        /// Request number, unique within the sending process.
         pub(super) number: u64,
         pub(super) function: FunctionId,
-        /// Which limits the place is to be of: the function's, its pods'.
-        pub(super) of_function: bool,
-        pub(super) of_pods: bool,
-        /// The pod to call; any, without it.
+        /// The permit must count against the per-function limit.
+        pub(super) per_function: bool,
+        /// The permit must count against a per-pod limit.
+        pub(super) per_pod: bool,
+        /// Pod that the permit must be for; `None` allows any.
         pub(super) pod: Option<String>,
-        /// The asking gateway has no place at all.
-        pub(super) is_without: bool,
+        /// The sender has no permit at all.
+        pub(super) is_starved: bool,
     }
 }
 
@@ -36,9 +37,10 @@ record! {
     pub(super) struct ReturnRequest {
         pub(super) gateways: String,
         pub(super) functions: Vec<FunctionId>,
-        /// Numbers of borrow requests to the asking gateway that it has not answered. Answers to others are void.
+        /// Numbers of the receiver's borrow requests that the sender has not answered yet. The receiver must discard
+        /// replies to any other request.
         pub(super) unanswered: Vec<u64>,
-        /// Calls wait for the places: give them back, and answer when no call uses them.
+        /// Requests are waiting on the sender: the receiver must release the permits, and reply once they are unused.
         pub(super) waits: bool,
     }
 }
@@ -46,11 +48,11 @@ record! {
 tagged! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub(super) enum PermitsReply {
-        /// There is no place to lend, or the gateways disagree on who shares limits.
+        /// No permit is available, or the gateways disagree on the set that shares limits.
         Refused = 0,
-        /// `pod`: the one whose limit the place is of, if it is of such a limit.
-        Lent { pod: Option<String> } = 1,
-        /// `used`: functions whose places are still used.
+        /// One permit is transferred. `pod` names the pod if the permit counts against a per-pod limit.
+        Transferred { pod: Option<String> } = 1,
+        /// The sender's permits are unused, except those of the functions in `used`.
         Returned { used: Vec<FunctionId> } = 2,
     }
 }

@@ -20,13 +20,13 @@ pub(super) type ExampleResponse = Response<UnsyncBoxBody<Bytes, hyper::Error>>;
 
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
-/// The largest one whose result fits into 64 bits.
+/// Largest input whose Fibonacci number fits into 64 bits.
 const FIBONACCI_MAX: u64 = 93;
 const CHUNKS_MAX: u64 = 1_000_000;
 const DELAY_MAX: Duration = Duration::from_secs(3600);
-/// It blocks other requests.
+/// Maximum CPU time of a request, which blocks other requests meanwhile.
 const CPU_TIME_MAX: Duration = Duration::from_millis(100);
-/// For `/call`.
+/// Timeout of the outgoing request of `/call`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_BYTES_MAX: usize = 1024 * 1024;
 
@@ -34,29 +34,29 @@ const USAGE: &str = "\
 GET  /hello/{name}                   a greeting
 POST /fibonacci                      {\"input\": 10} gives {\"result\": 55}
 GET  /stream?chunks=10&delay_ms=100  a chunk at a time
-GET  /slow?ms=1000&cpu_ms=0          a response that takes its time, and that much CPU time
-GET  /load?value=10                  sets example_load, a metric of /metrics to scale by
+GET  /slow?ms=1000&cpu_ms=0          uses cpu_ms of CPU time, then waits for ms
+GET  /load?value=10                  sets the gauge example_load in /metrics, for scaling triggers
 POST /echo                           the body, streamed back
 POST /upload                         the number of bytes in the body
 GET  /download?bytes=1000000         that many zero bytes
 GET  /headers                        the request's headers
 GET  /status/{code}                  that status
-GET  /call?url=http://host:port/path what another URL answers (with &method=POST, to that)
-POST /                               takes an event and answers its type
-GET  /openapi.json                   the description of some of these
-GET  /crash                          ends the process
-GET  /health                         200; also with the health service of gRPC
+GET  /call?url=http://host:port/path the response of another URL (&method=POST sets the method)
+POST /                               receives an event and returns its type
+GET  /openapi.json                   an OpenAPI document for some of these routes
+GET  /crash                          exits the process
+GET  /health                         200; gRPC health checks are supported too
 ";
 
 pub(super) async fn serve(request: Request<Incoming>, name: &str) -> ExampleResponse {
     let path = request.uri().path();
-    if let Some(who) = path.strip_prefix("/hello/") {
-        return text(StatusCode::OK, format!("Hello {} from {name}\n", decoded(who)));
+    if let Some(guest) = path.strip_prefix("/hello/") {
+        return text(StatusCode::OK, format!("Hello {} from {name}\n", decoded(guest)));
     }
     if let Some(code) = path.strip_prefix("/status/") {
         return match code.parse().ok().and_then(|code| StatusCode::from_u16(code).ok()) {
             Some(status) if status.as_u16() >= 200 => text(status, format!("{}\n", status.as_u16())),
-            _ => bad("the status must be a number from 200 to 999"),
+            _ => bad_request("the status must be a number from 200 to 999"),
         };
     }
     match (request.method(), path) {
@@ -76,7 +76,7 @@ pub(super) async fn serve(request: Request<Incoming>, name: &str) -> ExampleResp
         (&Method::GET | &Method::POST, "/call") => call(&request).await,
         (&Method::GET, "/openapi.json") => with_type("application/json", include_str!("openapi.json")),
         (&Method::GET, "/crash") => crash(),
-        _ => text(StatusCode::NOT_FOUND, "not a path of the example function; / lists them\n"),
+        _ => text(StatusCode::NOT_FOUND, "unknown path; GET / lists the routes\n"),
     }
 }
 
@@ -100,11 +100,11 @@ fn json(content: &serde_json::Value) -> ExampleResponse {
     with_type("application/json", content.to_string())
 }
 
-fn bad(message: &str) -> ExampleResponse {
+fn bad_request(message: &str) -> ExampleResponse {
     text(StatusCode::BAD_REQUEST, format!("{message}\n"))
 }
 
-/// A parameter of the query, decoded.
+/// Returns a percent-decoded query parameter.
 fn parameter(request: &Request<Incoming>, name: &str) -> Option<String> {
     let pairs = request.uri().query()?.split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(|(key, _)| *key == name).map(|(_, value)| decoded(value)).next()
@@ -129,12 +129,12 @@ fn decoded(text: &str) -> String {
 
 async fn fibonacci(input: Incoming) -> ExampleResponse {
     let Ok(input) = Limited::new(input, INPUT_BYTES_MAX).collect().await else {
-        return bad("the body is too long or ended early");
+        return bad_request("the body is too long or ended early");
     };
     let input: Option<serde_json::Value> = serde_json::from_slice(&input.to_bytes()).ok();
     match input.and_then(|input| input.get("input")?.as_u64()) {
         Some(n @ 0..=FIBONACCI_MAX) => json(&json!({ "result": fibonacci_of(n) })),
-        _ => bad("the body must be {\"input\": n} with a whole number from 0 to 93"),
+        _ => bad_request("the body must be {\"input\": n} with a whole number from 0 to 93"),
     }
 }
 
@@ -170,16 +170,16 @@ fn streamed(
     response
 }
 
-/// "Serving", to the gRPC probes of Kubernetes.
+/// Answers the gRPC probes of Kubernetes with `SERVING`.
 fn grpc_health() -> ExampleResponse {
-    /// Not compressed, two bytes long: the field 1 is 1.
+    /// An uncompressed gRPC message of two bytes, whose field 1 is 1.
     const SERVING: &[u8] = &[0, 0, 0, 0, 2, 0x08, 1];
     let succeeded = (HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
     let frames = [Frame::data(Bytes::from_static(SERVING)), Frame::trailers([succeeded].into_iter().collect())];
     streamed("application/grpc", stream::iter(frames.map(Ok)))
 }
 
-/// What `/metrics` shows.
+/// Load reported by `/metrics`.
 static LOAD: AtomicU64 = AtomicU64::new(0);
 
 fn load(request: &Request<Incoming>) -> ExampleResponse {
@@ -198,7 +198,7 @@ async fn slow(request: &Request<Incoming>) -> ExampleResponse {
     text(StatusCode::OK, format!("waited {} ms\n", wait.as_millis()))
 }
 
-/// Uses `time` of a processor, not counting the time in which others have it.
+/// Consumes `time` of CPU time.
 fn compute(time: Duration) {
     let Ok(time) = Timespec::try_from(time) else { return };
     let used = || clock_gettime(ClockId::ThreadCPUTime);
@@ -220,7 +220,7 @@ async fn upload(mut input: Incoming) -> ExampleResponse {
     while let Some(frame) = input.frame().await {
         match frame {
             Ok(frame) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
-            Err(_cut) => return bad("the body ended early"),
+            Err(_cut) => return bad_request("the body ended early"),
         }
     }
     json(&json!({ "bytes": bytes }))
@@ -230,7 +230,7 @@ async fn upload(mut input: Incoming) -> ExampleResponse {
 async fn event(request: Request<Incoming>) -> ExampleResponse {
     let in_head = request.headers().get("ce-type").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let Ok(content) = Limited::new(request.into_body(), EVENT_BYTES_MAX).collect().await else {
-        return bad("the event is too long or ended early");
+        return bad_request("the event is too long or ended early");
     };
     let content: serde_json::Value = serde_json::from_slice(&content.to_bytes()).unwrap_or_default();
     let in_body = content["type"].as_str().map(str::to_owned);
@@ -249,7 +249,7 @@ fn download(request: &Request<Incoming>) -> ExampleResponse {
     response
 }
 
-/// Repeated headers are returned as a list.
+/// Returns the request headers as JSON, with repeated headers as lists.
 fn headers(request: &Request<Incoming>) -> ExampleResponse {
     let mut all = serde_json::Map::new();
     for name in request.headers().keys() {
@@ -263,11 +263,13 @@ fn headers(request: &Request<Incoming>) -> ExampleResponse {
 
 /// Calls another URL and returns its status and body, to show what this function may call.
 async fn call(request: &Request<Incoming>) -> ExampleResponse {
-    let Some(url) = parameter(request, "url") else { return bad("a URL is required: /call?url=http://host:port/path") };
-    let Some((address, uri)) = target(&url) else { return bad("only absolute http URLs can be called") };
+    let Some(url) = parameter(request, "url") else {
+        return bad_request("a URL is required: /call?url=http://host:port/path");
+    };
+    let Some((address, uri)) = target(&url) else { return bad_request("only absolute http URLs can be called") };
     let method = parameter(request, "method").unwrap_or_else(|| "GET".to_owned());
-    let Ok(method) = method.parse::<Method>() else { return bad("the method is invalid") };
-    match timeout(CALL_TIMEOUT, ask(method, &address, &uri)).await {
+    let Ok(method) = method.parse::<Method>() else { return bad_request("the method is invalid") };
+    match timeout(CALL_TIMEOUT, send(method, &address, &uri)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => text(StatusCode::BAD_GATEWAY, format!("{url}: {error}\n")),
         Err(_elapsed) => text(StatusCode::GATEWAY_TIMEOUT, format!("{url}: no response in time\n")),
@@ -280,7 +282,7 @@ fn target(url: &str) -> Option<(Address, http::Uri)> {
     Some((Address::Host(host.into(), uri.port_u16().unwrap_or(80)), uri))
 }
 
-async fn ask(
+async fn send(
     method: Method,
     address: &Address,
     uri: &http::Uri,
@@ -312,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_fibonacci() {
+    fn computes_fibonacci_numbers() {
         let check = |n, expected| assert_eq!(fibonacci_of(n), expected);
         check(0, 0);
         check(1, 1);

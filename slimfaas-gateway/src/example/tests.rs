@@ -30,11 +30,11 @@ impl Server {
         sender
     }
 
-    async fn ask(&mut self, method: &str, path: &str, body: &str) -> (StatusCode, Bytes) {
+    async fn send(&mut self, method: &str, path: &str, body: &str) -> (StatusCode, Bytes) {
         let request = Request::builder().method(method).uri(path).header("x-two", "1").header("x-two", "2");
         let request = request.body(Full::from(body.to_owned())).unwrap();
-        let answer = self.connect().await.send_request(request).await.unwrap();
-        (answer.status(), answer.into_body().collect().await.unwrap().to_bytes())
+        let response = self.connect().await.send_request(request).await.unwrap();
+        (response.status(), response.into_body().collect().await.unwrap().to_bytes())
     }
 }
 
@@ -60,27 +60,26 @@ async fn each_route_answers() {
         ("GET", "/headers", "", 200, r#"{"x-two":["1","2"]}"#),
         ("GET", "/status/418", "", 418, "418\n"),
         ("GET", "/status/101", "", 400, "the status must be a number from 200 to 999\n"),
-        ("GET", "/nowhere", "", 404, "not a path of the example function; / lists them\n"),
+        ("GET", "/nowhere", "", 404, "unknown path; GET / lists the routes\n"),
     ];
     for (method, path, body, status, expected) in cases {
-        let (answered, content) = server.ask(method, path, body).await;
-        assert_eq!((answered.as_u16(), &*String::from_utf8_lossy(&content)), (status, expected), "{method} {path}");
+        let (actual, content) = server.send(method, path, body).await;
+        assert_eq!((actual.as_u16(), &*String::from_utf8_lossy(&content)), (status, expected), "{method} {path}");
     }
     let other = format!("/call?url=http://127.0.0.1:{}/status/404", server.address.port());
-    assert_eq!(server.ask("GET", &other, "").await, (StatusCode::NOT_FOUND, "404\n".into()));
-    let (_, content) = server.ask("GET", "/download?bytes=1000000", "").await;
+    assert_eq!(server.send("GET", &other, "").await, (StatusCode::NOT_FOUND, "404\n".into()));
+    let (_, content) = server.send("GET", "/download?bytes=1000000", "").await;
     assert_eq!(content.len(), 1_000_000);
 }
 
 #[tokio::test]
-async fn running_requests_finish_after_the_stop() {
+async fn running_requests_finish_during_shutdown() {
     let mut server = server().await;
     let mut connection = server.connect().await;
-    let request = Request::get("/slow?ms=300").body(Full::default()).unwrap();
-    let mut running = std::pin::pin!(connection.send_request(request));
-    assert!(timeout(Duration::from_millis(50), &mut running).await.is_err());
+    let request = Request::get("/stream?chunks=2&delay_ms=300").body(Full::default()).unwrap();
+    let running = connection.send_request(request).await.unwrap();
     server.stop.send(()).unwrap();
-    assert_eq!(running.await.unwrap().status(), StatusCode::OK);
+    assert_eq!(running.into_body().collect().await.unwrap().to_bytes(), "chunk 0\nchunk 1\n");
     let refused = net::connect(&Address::Socket(server.address), Duration::from_secs(1)).await;
     assert!(refused.is_err());
     while server.tasks.join_next().await.is_some() {}

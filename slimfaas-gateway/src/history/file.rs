@@ -1,4 +1,4 @@
-//! Keeps the history over a restart: one file, replaced as a whole. Without it the history begins anew.
+//! Persists the history across restarts in one file, which is replaced atomically.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -10,10 +10,10 @@ use slimfaas_store::private;
 
 use super::record::FunctionRecord;
 
-/// Later versions of the format are not read.
+/// Version of the file format; other versions are rejected.
 const VERSION: u32 = 1;
 
-/// JSON takes up to three times the memory.
+/// Maximum file size in bytes. JSON takes up to three times the in-memory size.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -29,18 +29,18 @@ struct StoredFunction {
     record: FunctionRecord,
 }
 
-/// `None`: there is no file yet.
+/// Reads the saved history. Returns `None` if there is no file yet.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<(FunctionId, FunctionRecord)>>> {
     let Some(file) = private::if_exists(File::open(path))? else { return Ok(None) };
     let read: HistoryFile = serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))?;
     if read.version != VERSION {
-        return Err(io::Error::other(format!("it has version {}, not {VERSION}", read.version)));
+        return Err(io::Error::other(format!("unsupported version {}, expected {VERSION}", read.version)));
     }
     let functions = read.functions.into_iter();
     Ok(Some(functions.map(|stored| (FunctionId::new(&stored.namespace, &stored.name), stored.record)).collect()))
 }
 
-/// Writes beside the file first, so that a full disk leaves the former one.
+/// Replaces the file via a temporary one, so that a full disk leaves the previous version intact.
 pub(super) fn write(path: &Path, functions: Vec<(FunctionId, FunctionRecord)>) -> io::Result<()> {
     let stored = |(id, record): (FunctionId, FunctionRecord)| StoredFunction {
         namespace: id.namespace.to_string(),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_and_later_files_are_not_read() {
+    fn rejects_corrupt_files_and_newer_versions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         for text in ["", "{", r#"{"version":2,"functions":[]}"#] {

@@ -1,4 +1,4 @@
-//! Follows what no decision of the scaler shows: queues, errors, and time.
+//! The history worker: records queue changes and errors, and saves the history periodically.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,23 +15,23 @@ use tokio::sync::watch;
 use super::record::FunctionRecord;
 use super::{History, file};
 
-/// The file of the history in the store's directory.
+/// Name of the history file in the store's directory.
 const FILE: &str = "history";
 
-/// Least time between two looks at the queues, which a busy log changes thousands of times a second.
-const QUEUES_SPACING: Duration = Duration::from_secs(1);
+/// Minimum interval between scans of the queues, which may change thousands of times a second.
+const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two looks for functions that need attention.
+/// Interval between checks for functions that need attention.
 const TICK: Duration = Duration::from_secs(10);
 
-/// Ticks between two counts of errors.
-const MINUTE: u32 = 6;
+/// Ticks between sweeps: one minute.
+const SWEEP_TICKS: u32 = 6;
 
-/// Ticks between two writes of the file.
-const FIVE_MINUTES: u32 = 30;
+/// Ticks between saves: five minutes.
+const SAVE_TICKS: u32 = 30;
 
 impl History {
-    /// Follows until `end`, and then writes the file. `dir`: `None` keeps nothing over a restart.
+    /// Records until `end`, then saves the history in `dir`. Without `dir`, nothing is persisted.
     pub(crate) async fn run(
         self: Arc<Self>,
         cluster: Arc<dyn Cluster>,
@@ -43,7 +43,7 @@ impl History {
         self.read(file.clone()).await;
         let mut applied = store.as_ref().map(Store::applied);
         let (mut ticks, mut next_tick) = (0_u32, clock::now() + TICK);
-        let (mut looked, mut outdated) = (clock::now(), true);
+        let (mut last_scan, mut outdated) = (clock::now(), true);
         loop {
             tokio::select! {
                 biased;
@@ -52,15 +52,15 @@ impl History {
                     next_tick = clock::now() + TICK;
                     ticks = ticks.wrapping_add(1);
                     self.report_attention(&*cluster);
-                    if ticks.is_multiple_of(MINUTE) {
+                    if ticks.is_multiple_of(SWEEP_TICKS) {
                         self.sweep();
                     }
-                    if ticks.is_multiple_of(FIVE_MINUTES) {
+                    if ticks.is_multiple_of(SAVE_TICKS) {
                         self.write(file.clone()).await;
                     }
                 }
-                () = clock::until(Some(looked + QUEUES_SPACING)), if outdated => {
-                    (looked, outdated) = (clock::now(), false);
+                () = clock::until(Some(last_scan + QUEUE_SCAN_INTERVAL)), if outdated => {
+                    (last_scan, outdated) = (clock::now(), false);
                     if let Some(store) = &store {
                         self.follow_queues(store);
                     }
@@ -82,7 +82,7 @@ impl History {
         }
     }
 
-    /// Reports each function once when it begins to need attention. The gateway that scales does it for all.
+    /// Reports each function once when it starts to need attention. Only the leader sends reports.
     fn report_attention(&self, cluster: &dyn Cluster) {
         let view = Arc::clone(&self.table.view());
         let concerned = |record: &FunctionRecord| record.is_reported() || record.may_need_attention();
@@ -108,7 +108,7 @@ impl History {
         match read {
             Ok(Ok(functions)) => self.restore(functions.unwrap_or_default()),
             Ok(Err(error)) => {
-                tracing::warn!(%error, file = shown, "failed to read the history of functions; it begins anew");
+                tracing::warn!(%error, file = shown, "failed to read the history of functions; starting with an empty one");
             }
             // Reading panicked, which the runtime has logged.
             Err(_panicked) => {}

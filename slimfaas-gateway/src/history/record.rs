@@ -10,21 +10,22 @@ use slimfaas_runtime::clock::Instant;
 use slimfaas_scaler::decide::{Decision, Reason};
 use slimfaas_scaler::explain::{self, Failure, QueueSummary};
 use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_table::pod::PodState;
 use slimfaas_table::start::StartReceipt;
-use slimfaas_table::view::{Function, PodState};
+use slimfaas_table::view::Function;
 
 const ENTRIES_MAX: usize = 64;
 
 const STEPS_MAX: usize = 256;
 
-/// Equal entries further apart are two events.
+/// Maximum gap between equal entries that are merged, in milliseconds.
 const MERGED_WITHIN_MS: u64 = 15 * 60 * 1000;
 
-/// A text of the cluster may be long.
+/// Maximum text length in bytes; messages from the cluster may be long.
 const TEXT_MAX: usize = 300;
 
-/// Another gateway's timers may be this much ahead of ours.
-const TIMERS_DIFFER: Duration = Duration::from_secs(2);
+/// Tolerated skew between the timers of two gateways.
+const TIMER_SKEW: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum HistoryKind {
@@ -38,13 +39,13 @@ pub(crate) enum HistoryKind {
     Operator,
 }
 
-/// Something that happened, once or several times in a row.
+/// An event, with the number of its consecutive occurrences.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct HistoryEntry {
-    /// The last time, in milliseconds since 1970.
+    /// Time of the last occurrence, in Unix milliseconds.
     pub at: u64,
-    /// The first time.
+    /// Time of the first occurrence, in Unix milliseconds.
     pub first: u64,
     pub count: u32,
     pub kind: HistoryKind,
@@ -52,15 +53,15 @@ pub(crate) struct HistoryEntry {
     pub details: Option<String>,
 }
 
-/// A function's replicas from an instant on.
+/// Replica counts of a function, valid until the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(u32, u16, u16, bool)", into = "(u32, u16, u16, bool)")]
 pub struct ReplicaStep {
-    /// Seconds since 1970.
+    /// Start of the step, in Unix seconds.
     pub at: u32,
     pub requested: u16,
     pub ready: u16,
-    /// A replica cannot start.
+    /// Whether a replica is failing to start.
     pub failing: bool,
 }
 
@@ -76,7 +77,7 @@ impl From<ReplicaStep> for (u32, u16, u16, bool) {
     }
 }
 
-/// One moment on both clocks.
+/// One instant on both the monotonic clock and the wall clock.
 #[derive(Clone, Copy)]
 pub(super) struct HistoryTime {
     pub(super) at: Instant,
@@ -85,10 +86,10 @@ pub(super) struct HistoryTime {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct FunctionRecord {
-    /// Oldest first, as are the entries.
+    /// Replica changes, oldest first like the entries.
     steps: VecDeque<ReplicaStep>,
     entries: VecDeque<HistoryEntry>,
-    /// Of all entries.
+    /// Total size of the entries, in bytes.
     #[serde(skip)]
     text_bytes: usize,
     cold_start: Option<StartReceipt>,
@@ -96,23 +97,23 @@ pub(super) struct FunctionRecord {
     seen: Option<Seen>,
     #[serde(skip)]
     queue: Option<SeenQueue>,
-    /// Answers with 5xx that are in the history.
+    /// Number of 5xx responses already recorded.
     #[serde(skip)]
     errors: u64,
-    /// Its owners know that it needs attention.
+    /// Whether the function has been reported as needing attention.
     #[serde(skip)]
     is_reported: bool,
 }
 
-/// The queue as it was last read.
+/// Last observed state of the queue.
 #[derive(Clone, Copy, Default)]
 struct SeenQueue {
     summary: QueueSummary,
-    /// Requests that became dead letters.
+    /// Total number of requests that became dead letters.
     died: u64,
 }
 
-/// What the last pass of this process's scaler saw and decided.
+/// State observed and decision made in the last pass of this gateway's scaler.
 #[derive(Clone)]
 pub(super) struct Seen {
     requested: u32,
@@ -126,7 +127,7 @@ pub(super) struct Seen {
     pub(super) failure: Option<SeenFailure>,
 }
 
-/// Since the function was last ready.
+/// A start failure observed since the function was last ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SeenFailure {
     reason: String,
@@ -158,7 +159,7 @@ impl FunctionRecord {
         self.cold_start
     }
 
-    /// Since when the function sleeps, starts or is up; `None`: since before the first step.
+    /// Returns when the function entered its state (asleep, starting or up); `None` if before the first step.
     pub(super) fn unchanged_since(&self) -> Option<u64> {
         let condition = |step: &ReplicaStep| (step.requested == 0 && step.ready == 0, step.ready >= step.requested);
         let now = condition(self.steps.back()?);
@@ -166,7 +167,7 @@ impl FunctionRecord {
         Some(u64::from(self.steps.get(before + 1)?.at) * 1000)
     }
 
-    /// Compares the function with what was seen before.
+    /// Records the changes since the previous observation.
     pub(super) fn observe(&mut self, function: &Function, decision: &Decision, leads: bool, now: HistoryTime) {
         let before = self.seen.take();
         let (requested, ready) = (function.replicas_requested, function.replicas_ready());
@@ -194,7 +195,7 @@ impl FunctionRecord {
                 let text = format!("Scaled from {} to {requested}", before.requested);
                 self.add(now.millis, HistoryKind::Scaled, text, details, 1);
             } else if decision.replicas != requested {
-                // Not granted yet.
+                // The scale request has not taken effect yet.
                 seen.refused = before.refused;
             }
             if ready > before.ready {
@@ -205,18 +206,17 @@ impl FunctionRecord {
         }
         self.step(now.millis, requested, ready, seen.failure.is_some());
         self.seen = Some(seen);
-        self.absorb(function);
+        self.import_cold_start(function);
     }
 
-    /// The cluster has refused a scale request.
+    /// Records that the cluster rejected a scale request.
     pub(super) fn refused(&mut self, error: String) {
         if let Some(seen) = &mut self.seen {
-            seen.refused = Some(shortened(error));
+            seen.refused = Some(truncated(error));
         }
     }
 
-    /// Takes over the errors that requests have counted. Called once a minute, so that a broken function does not fill
-    /// its history.
+    /// Records new 5xx responses. Called once a minute, so that a broken function does not flood its history.
     pub(super) fn count_errors(&mut self, function: &Function, now: u64) {
         let [.., errors] = function.live.statuses.read();
         // A function that was removed and came back counts from zero.
@@ -227,7 +227,7 @@ impl FunctionRecord {
         }
     }
 
-    /// `None`: nothing was stored for the function.
+    /// Records changes of the function's queue; `queue` is `None` if it has none.
     pub(super) fn follow_queue(&mut self, queue: Option<&FunctionQueue>, now: u64) {
         let read = queue.map_or_else(SeenQueue::default, |queue| SeenQueue {
             summary: QueueSummary { pending: queue.pending(), dead: queue.dead, paused: queue.paused },
@@ -248,28 +248,28 @@ impl FunctionRecord {
         self.queue.map(|queue| queue.summary).unwrap_or_default()
     }
 
-    /// Continues the history of an earlier process.
-    pub(super) fn continue_from(&mut self, former: Self) {
-        let Self { steps, entries, cold_start, .. } = former;
-        for (place, step) in steps.into_iter().enumerate() {
-            self.steps.insert(place, step);
+    /// Prepends the history saved by a previous process.
+    pub(super) fn continue_from(&mut self, previous: Self) {
+        let Self { steps, entries, cold_start, .. } = previous;
+        for (index, step) in steps.into_iter().enumerate() {
+            self.steps.insert(index, step);
         }
-        for (place, entry) in entries.into_iter().enumerate() {
+        for (index, entry) in entries.into_iter().enumerate() {
             self.text_bytes += cost(&entry) - size_of::<HistoryEntry>();
-            self.entries.insert(place, entry);
+            self.entries.insert(index, entry);
         }
         self.cold_start = self.cold_start.or(cold_start);
-        // The first step of this process may only repeat the last one before.
+        // The first step of this process may duplicate the last saved one.
         self.steps = std::mem::take(&mut self.steps).into_iter().fold(VecDeque::new(), |mut steps, step| {
             if steps.back().is_none_or(|last: &ReplicaStep| !last.equals(step)) {
                 steps.push_back(step);
             }
             steps
         });
-        self.keep_limits();
+        self.enforce_limits();
     }
 
-    /// Whether it is worth a closer look.
+    /// Returns whether the function may need attention, as a cheap pre-check.
     pub(super) fn may_need_attention(&self) -> bool {
         let is_blocked = |seen: &Seen| matches!(seen.decision.reason, Reason::BlockedByDependency(_));
         let is_stuck = |seen: &Seen| seen.failure.is_some() || seen.refused.is_some() || is_blocked(seen);
@@ -280,7 +280,7 @@ impl FunctionRecord {
         self.is_reported
     }
 
-    /// True: this is new.
+    /// Sets whether the function is reported. Returns true for a new report.
     pub(super) fn set_reported(&mut self, is_reported: bool) -> bool {
         std::mem::replace(&mut self.is_reported, is_reported) != is_reported
     }
@@ -289,8 +289,8 @@ impl FunctionRecord {
         self.entries.is_empty()
     }
 
-    /// Takes over what requests have recorded.
-    pub(super) fn absorb(&mut self, function: &Function) {
+    /// Imports the last cold start that a request has recorded.
+    pub(super) fn import_cold_start(&mut self, function: &Function) {
         let Some(receipt) = function.live.last_start.read() else { return };
         if self.cold_start == Some(receipt) {
             return;
@@ -302,25 +302,25 @@ impl FunctionRecord {
         self.cold_start = Some(receipt);
     }
 
-    /// Equal entries in a row become one.
+    /// Adds an entry, merging consecutive equal ones.
     pub(super) fn add(&mut self, at: u64, kind: HistoryKind, text: String, details: Option<String>, count: u32) {
-        let (text, details) = (shortened(text), details.map(shortened));
-        // Some are only noticed after later ones.
-        let place = self.entries.iter().rposition(|entry| entry.at <= at).map_or(0, |before| before + 1);
+        let (text, details) = (truncated(text), details.map(truncated));
+        // Entries may arrive out of order.
+        let index = self.entries.iter().rposition(|entry| entry.at <= at).map_or(0, |before| before + 1);
         let is_same = |last: &HistoryEntry| last.kind == kind && last.text == text && last.details == details;
         let is_recent = |last: &HistoryEntry| at.saturating_sub(last.at) <= MERGED_WITHIN_MS;
         let same = |last: &&mut HistoryEntry| is_same(last) && is_recent(last);
-        if let Some(last) = place.checked_sub(1).and_then(|last| self.entries.get_mut(last)).filter(same) {
+        if let Some(last) = index.checked_sub(1).and_then(|last| self.entries.get_mut(last)).filter(same) {
             last.count = last.count.saturating_add(count);
             last.at = at;
             return;
         }
         self.text_bytes += text.len() + details.as_ref().map_or(0, String::len);
-        self.entries.insert(place, HistoryEntry { at, first: at, count, kind, text, details });
-        self.keep_limits();
+        self.entries.insert(index, HistoryEntry { at, first: at, count, kind, text, details });
+        self.enforce_limits();
     }
 
-    fn keep_limits(&mut self) {
+    fn enforce_limits(&mut self) {
         while self.entries.len() > ENTRIES_MAX {
             self.drop_first_entry();
         }
@@ -334,22 +334,22 @@ impl FunctionRecord {
         let step = ReplicaStep { at, requested: count(requested), ready: count(ready), failing };
         if self.steps.back().is_none_or(|last| !last.equals(step)) {
             self.steps.push_back(step);
-            self.keep_limits();
+            self.enforce_limits();
         }
     }
 
     fn follow_failure(&mut self, function: &Function, before: Option<&Seen>, now: u64) -> Option<SeenFailure> {
         let ready = function.replicas_ready();
         let is_better = ready >= function.replicas_requested || before.is_some_and(|before| ready > before.ready);
-        let former = before.and_then(|before| before.failure.clone()).filter(|_| !is_better);
+        let previous = before.and_then(|before| before.failure.clone()).filter(|_| !is_better);
         let failed = function.pods.iter().find_map(|pod| match &pod.state {
             PodState::Failed(reason) | PodState::Pending(Some(reason)) => Some((reason, &pod.message)),
             _ => None,
         });
-        let Some((reason, message)) = failed else { return former };
-        let since = former.as_ref().map_or(now, |former| former.since);
+        let Some((reason, message)) = failed else { return previous };
+        let since = previous.as_ref().map_or(now, |previous| previous.since);
         let failure = SeenFailure { reason: reason.clone(), message: message.clone(), since };
-        if former.as_ref() != Some(&failure) {
+        if previous.as_ref() != Some(&failure) {
             let text = explain::capitalized(&failure.at(now).describe(function.image.as_deref()));
             self.add(now, HistoryKind::Replica, text, None, 1);
         }
@@ -373,14 +373,14 @@ impl FunctionRecord {
         self.entries.len() * size_of::<HistoryEntry>() + self.text_bytes + self.steps.len() * size_of::<ReplicaStep>()
     }
 
-    /// The time and size of each entry and step.
+    /// Returns the timestamp in Unix milliseconds and the size in bytes of each entry and step.
     pub(super) fn costs(&self) -> impl Iterator<Item = (u64, usize)> {
         let entries = self.entries.iter().map(|entry| (entry.at, cost(entry)));
         let steps = self.steps.iter().map(|step| (u64::from(step.at) * 1000, size_of::<ReplicaStep>()));
         entries.chain(steps)
     }
 
-    /// Removes entries and steps up to this time, except the last step, which holds until now.
+    /// Removes entries and steps up to `at`, except the last step, which is still current.
     pub(super) fn forget_until(&mut self, at: u64) {
         while self.entries.front().is_some_and(|entry| entry.at <= at) {
             self.drop_first_entry();
@@ -398,14 +398,14 @@ impl FunctionRecord {
 }
 
 impl ReplicaStep {
-    /// Whether both show the same replicas.
+    /// Compares two steps, ignoring their timestamps.
     fn equals(self, other: Self) -> bool {
         Self { at: other.at, ..self } == other
     }
 }
 
 impl Seen {
-    /// Why a gateway has changed the replicas to `to`; `None`: no decision explains it.
+    /// Returns the reason for scaling to `to` replicas, or `None` if no decision explains it.
     fn reason_for(&self, to: u32, next: &Decision, now: Instant) -> Option<Reason> {
         if self.decision.replicas == to {
             return Some(self.decision.reason.clone());
@@ -416,12 +416,12 @@ impl Seen {
             return Some(next.reason.clone());
         }
         let age = now.saturating_duration_since(self.decided);
-        let is_over = self.decision.needed_for.is_some_and(|left| left <= age + TIMERS_DIFFER);
+        let is_over = self.decision.needed_for.is_some_and(|left| left <= age + TIMER_SKEW);
         (is_over && to == self.spec.replicas_min).then_some(Reason::Idle)
     }
 }
 
-/// The annotations that people change most, as they were and are.
+/// Describes changes to the most commonly edited annotations.
 fn changes(from: &FunctionSpec, to: &FunctionSpec) -> Vec<String> {
     let secs = |time: Duration| time.as_secs().to_string();
     let read = |spec: &FunctionSpec| {
@@ -447,7 +447,7 @@ fn seconds(time: Duration) -> String {
     }
 }
 
-fn shortened(mut text: String) -> String {
+fn truncated(mut text: String) -> String {
     if text.len() > TEXT_MAX {
         text.truncate(text.floor_char_boundary(TEXT_MAX));
         text.push('…');

@@ -1,4 +1,4 @@
-//! What the leader does about runs and schedules, decided from the state of the log and of the cluster. Pure.
+//! Decides the leader's actions on runs and schedules from the state of the log and of the cluster. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
 use slimfaas_runtime::clock::Instant;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
@@ -27,10 +27,10 @@ pub(crate) enum ClusterAction {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunActions {
-    /// To be proposed to the log.
+    /// Commands to propose to the log.
     pub commands: Vec<JobCommand>,
-    pub requests: Vec<(RequestId, ClusterAction)>,
-    /// When the next run expires, in milliseconds of the log's time.
+    pub requests: Vec<(RunId, ClusterAction)>,
+    /// Expiry of the next run, in milliseconds of log time.
     pub next_expiry_ms: Option<u64>,
 }
 
@@ -39,27 +39,27 @@ pub(crate) struct RunsInput<'a> {
     pub view: &'a JobsView,
     pub seen: &'a SeenRuns,
     pub now_ms: u64,
-    /// How many runs of a job may hold a slot. Undefined jobs have no entry.
-    pub parallel: &'a BTreeMap<FunctionId, u32>,
+    /// Concurrency limit of each job. Undefined jobs have no entry.
+    pub concurrency: &'a BTreeMap<FunctionId, u32>,
     /// Queued runs whose dependencies are not ready.
-    pub blocked: &'a BTreeSet<RequestId>,
+    pub blocked: &'a BTreeSet<RunId>,
     /// Runs with a request in progress, or in backoff.
-    pub busy: &'a BTreeSet<RequestId>,
+    pub busy: &'a BTreeSet<RunId>,
     /// Created runs that have been absent from the cluster for a while.
-    pub missing: &'a BTreeSet<RequestId>,
+    pub missing: &'a BTreeSet<RunId>,
     /// Queued runs whose job or dependency has not existed for very long.
-    pub hopeless: &'a BTreeSet<RequestId>,
+    pub unsatisfiable: &'a BTreeSet<RunId>,
 }
 
-/// Those of `runs` that were passed in every call for at least the duration.
+/// Returns the `runs` that were passed in every call for at least the given duration.
 pub(crate) fn lasting(
-    since: &mut BTreeMap<RequestId, Instant>,
-    runs: &BTreeSet<RequestId>,
+    since: &mut BTreeMap<RunId, Instant>,
+    runs: &BTreeSet<RunId>,
     now: Instant,
     at_least: Duration,
-) -> BTreeSet<RequestId> {
+) -> BTreeSet<RunId> {
     since.retain(|id, _| runs.contains(id));
-    let is_lasting = |id: &&RequestId| now.saturating_duration_since(*since.entry(**id).or_insert(now)) >= at_least;
+    let is_lasting = |id: &&RunId| now.saturating_duration_since(*since.entry(**id).or_insert(now)) >= at_least;
     runs.iter().filter(is_lasting).copied().collect()
 }
 
@@ -68,7 +68,9 @@ pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
     let mut actions = RunActions { commands: starts(input), ..RunActions::default() };
     for (id, run) in view.runs.iter().filter(|(id, _)| !busy.contains(id)) {
         match &run.phase {
-            RunPhase::Queued if input.hopeless.contains(id) => actions.commands.push(JobCommand::Delete { id: *id }),
+            RunPhase::Queued if input.unsatisfiable.contains(id) => {
+                actions.commands.push(JobCommand::Delete { id: *id })
+            }
             RunPhase::Queued => {}
             RunPhase::Started { is_created, .. } => for_started(*id, *is_created, input, &mut actions),
             RunPhase::Finished { at_ms, .. } if at_ms.saturating_add(run.ttl_ms) > *now_ms => {
@@ -97,7 +99,7 @@ pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
     actions
 }
 
-fn for_started(id: RequestId, is_created: bool, input: &RunsInput<'_>, actions: &mut RunActions) {
+fn for_started(id: RunId, is_created: bool, input: &RunsInput<'_>, actions: &mut RunActions) {
     let Some(seen) = input.seen.get(&id) else {
         if !is_created {
             actions.requests.push((id, ClusterAction::Create));
@@ -116,10 +118,11 @@ fn for_started(id: RequestId, is_created: bool, input: &RunsInput<'_>, actions: 
     }
 }
 
-/// Starts the oldest queued runs of each job. Blocked runs do not delay later ones. Neither do runs whose image cannot be
-/// pulled, but a job has at most as many of these as it has slots: a wrong image must not fill the cluster with Jobs.
+/// Starts the oldest queued runs of each job. Blocked runs do not delay later ones. Neither do runs whose image cannot
+/// be pulled, but a job has at most as many of these as it has slots: a wrong image must not fill the cluster with
+/// Jobs.
 fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
-    let RunsInput { view, seen, parallel, blocked, busy, .. } = input;
+    let RunsInput { view, seen, concurrency, blocked, busy, .. } = input;
     let (mut holding, mut stuck): (BTreeMap<&FunctionId, u32>, BTreeMap<&FunctionId, u32>) = Default::default();
     for (id, run) in view.runs.iter().filter(|(_, run)| run.holds_slot()) {
         *holding.entry(&run.job).or_default() += 1;
@@ -128,27 +131,27 @@ fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
     }
     let mut commands = Vec::new();
     for (id, run) in in_order(view).into_iter().filter(|(_, run)| run.phase == RunPhase::Queued) {
-        let Some(slots) = parallel.get(&run.job) else { continue };
-        let parallel = slots + stuck.get(&run.job).map_or(0, |stuck| *stuck.min(slots));
+        let Some(slots) = concurrency.get(&run.job) else { continue };
+        let concurrency = slots + stuck.get(&run.job).map_or(0, |stuck| *stuck.min(slots));
         let held = holding.entry(&run.job).or_default();
-        if *held < parallel && !blocked.contains(&id) && !busy.contains(&id) {
+        if *held < concurrency && !blocked.contains(&id) && !busy.contains(&id) {
             *held += 1;
-            commands.push(JobCommand::Start { id, parallel });
+            commands.push(JobCommand::Start { id, concurrency });
         }
     }
     commands
 }
 
 /// All runs in the order in which they were queued.
-pub(crate) fn in_order(view: &JobsView) -> Vec<(RequestId, &JobRun)> {
-    let mut runs: Vec<(RequestId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
+pub(crate) fn in_order(view: &JobsView) -> Vec<(RunId, &JobRun)> {
+    let mut runs: Vec<(RunId, &JobRun)> = view.runs.iter().map(|(id, run)| (*id, run)).collect();
     runs.sort_by_key(|(_, run)| run.order);
     runs
 }
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ScheduleActions {
-    /// To be proposed to the log.
+    /// Commands to propose to the log.
     pub commands: Vec<JobCommand>,
     pub due: Vec<DueSchedule>,
     pub next: Option<DateTime<Utc>>,
@@ -156,15 +159,16 @@ pub(crate) struct ScheduleActions {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DueSchedule {
-    pub schedule: RequestId,
+    pub schedule: ScheduleId,
     pub job: FunctionId,
     pub planned_ms: u64,
     pub request: ScheduleRequest,
-    /// It belongs to the job's definition, and was not created over HTTP.
+    /// True if the schedule belongs to the job's definition, and was not created over HTTP.
     pub is_configured: bool,
 }
 
-/// Of several missed instants of a schedule, only the last fires. `is_complete`: no definition is missing in `jobs`.
+/// Decides which schedules fire; only the last of several missed instants does. `is_complete` means that `jobs` has all
+/// definitions.
 pub(crate) fn for_schedules(
     view: &JobsView,
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
@@ -201,10 +205,10 @@ pub(crate) fn for_schedules(
 /// The schedules of definitions.
 pub(crate) fn configured(
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
-) -> BTreeMap<RequestId, (&FunctionId, &ScheduleRequest)> {
+) -> BTreeMap<ScheduleId, (&FunctionId, &ScheduleRequest)> {
     jobs.iter()
         .flat_map(|(job, spec)| {
-            spec.schedules.iter().map(move |schedule| (RequestId(schedule.id), (job, &schedule.request)))
+            spec.schedules.iter().map(move |schedule| (ScheduleId(schedule.id), (job, &schedule.request)))
         })
         .collect()
 }
@@ -220,8 +224,8 @@ mod tests {
 
     use super::*;
 
-    fn id(number: u8) -> RequestId {
-        RequestId([number; 16])
+    fn id(number: u8) -> RunId {
+        RunId([number; 16])
     }
 
     fn job() -> FunctionId {
@@ -252,11 +256,11 @@ mod tests {
             view: &view,
             seen: &seen,
             now_ms: 1000,
-            parallel: &BTreeMap::from([(job(), 1)]),
+            concurrency: &BTreeMap::from([(job(), 1)]),
             blocked: &BTreeSet::new(),
             busy: &BTreeSet::new(),
             missing: &missing,
-            hopeless: &BTreeSet::new(),
+            unsatisfiable: &BTreeSet::new(),
         };
         RunActions { next_expiry_ms: None, ..for_runs(&input) }
     }
@@ -273,7 +277,7 @@ mod tests {
         let created = || propose(JobCommand::Created { id: id(1) });
         let finish = |end| propose(JobCommand::Finish { id: id(1), end });
         for (phase, shown, missing, expected) in [
-            (RunPhase::Queued, None, false, propose(JobCommand::Start { id: id(1), parallel: 1 })),
+            (RunPhase::Queued, None, false, propose(JobCommand::Start { id: id(1), concurrency: 1 })),
             (STARTED, None, false, request(Create)),
             (STARTED, Some(seen(RunState::Pending, false)), false, created()),
             (STARTED, Some(seen(failed(), false)), false, finish(RunEnd::failed("exit code 3"))),
@@ -311,11 +315,11 @@ mod tests {
             view: &view,
             seen: &shown,
             now_ms: 1000,
-            parallel: &BTreeMap::from([(job(), 3)]),
+            concurrency: &BTreeMap::from([(job(), 3)]),
             blocked: &BTreeSet::from([id(4)]),
             busy: &BTreeSet::new(),
             missing: &BTreeSet::new(),
-            hopeless: &BTreeSet::new(),
+            unsatisfiable: &BTreeSet::new(),
         };
         // The log does not know 7, 8 and 9.
         let adopt = JobCommand::Adopt { id: id(9), job: job(), queued_ms: 1, started_ms: 2, ttl_ms: 100 };
@@ -324,16 +328,16 @@ mod tests {
             let requests = vec![(id(8), ClusterAction::Remove)];
             assert_eq!(for_runs(input), RunActions { commands, requests, next_expiry_ms: None });
         };
-        let start = |number| JobCommand::Start { id: id(number), parallel: 3 };
+        let start = |number| JobCommand::Start { id: id(number), concurrency: 3 };
         check(&input, vec![start(3), start(2)]);
-        let undefined = RunsInput { parallel: &BTreeMap::new(), ..input };
+        let undefined = RunsInput { concurrency: &BTreeMap::new(), ..input };
         check(&undefined, Vec::new());
-        let hopeless = RunsInput { hopeless: &BTreeSet::from([id(4)]), ..undefined };
-        check(&hopeless, vec![JobCommand::Delete { id: id(4) }]);
+        let unsatisfiable = RunsInput { unsatisfiable: &BTreeSet::from([id(4)]), ..undefined };
+        check(&unsatisfiable, vec![JobCommand::Delete { id: id(4) }]);
     }
 
     #[test]
-    fn lasting_starts_anew_after_a_break() {
+    fn lasting_resets_after_a_gap() {
         let (mut since, begin, day) = (BTreeMap::new(), clock::now(), Duration::from_secs(24 * 3600));
         let mut check = |hours: u64, runs: &[u8], expected: &[u8]| {
             let set = |numbers: &[u8]| numbers.iter().map(|number| id(*number)).collect::<BTreeSet<_>>();
@@ -360,11 +364,11 @@ mod tests {
                 view: &view,
                 seen: &shown.collect(),
                 now_ms: 1000,
-                parallel: &BTreeMap::from([(job(), slots)]),
+                concurrency: &BTreeMap::from([(job(), slots)]),
                 blocked: &BTreeSet::new(),
                 busy: &BTreeSet::new(),
                 missing: &BTreeSet::new(),
-                hopeless: &BTreeSet::new(),
+                unsatisfiable: &BTreeSet::new(),
             };
             for_runs(&input).commands.len()
         };
@@ -389,7 +393,7 @@ mod tests {
         let own = configured_schedule("report", request.clone());
         let spec = JobSpec { schedules: vec![own.clone()], ..JobSpec::default() };
         let jobs = BTreeMap::from([(job(), Arc::new(spec))]);
-        let (own, asked, gone) = (RequestId(own.id), id(2), id(3));
+        let (own, asked, gone) = (ScheduleId(own.id), ScheduleId([2; 16]), ScheduleId([3; 16]));
         let text = Bytes::from(serde_json::to_string(&request).unwrap());
         let known = |last: &str, spec: &Bytes| JobSchedule { job: job(), last_ms: ms(last), spec: spec.clone() };
         let now = at("2026-03-03T01:00:00Z");

@@ -10,6 +10,7 @@ pub use slimfaas_table::cluster::jobs::ClusterJob as Definition;
 use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs};
 use tokio::sync::watch;
 
+/// Looks up job definitions in the cluster and in the configuration.
 #[derive(Clone)]
 pub struct Definitions {
     configured: Arc<JobsConfiguration>,
@@ -18,7 +19,7 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// `namespace`: the gateway's own, to which configured jobs and names without a namespace belong.
+    /// Combines both sources. Configured jobs and unqualified names belong to `namespace`, the gateway's own.
     pub fn new(configured: JobsConfiguration, cluster: watch::Receiver<Arc<ClusterJobs>>, namespace: &str) -> Self {
         Self { configured: Arc::new(configured), cluster, namespace: namespace.into() }
     }
@@ -36,6 +37,7 @@ impl Definitions {
         if id.namespace == self.namespace { id.name.to_string() } else { format!("{}.{}", id.name, id.namespace) }
     }
 
+    /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
     pub fn find(&self, id: &FunctionId) -> Option<ClusterJob> {
         if let Some(job) = self.cluster.borrow().jobs.get(id) {
             return Some(job.clone());
@@ -58,11 +60,12 @@ impl Definitions {
         all
     }
 
-    /// Whether the jobs of the cluster are known.
+    /// Returns whether the jobs of the cluster are known.
     pub(crate) fn is_complete(&self) -> bool {
         self.cluster.borrow().listed
     }
 
+    /// Watches the jobs of the cluster.
     pub fn changes(&self) -> watch::Receiver<Arc<ClusterJobs>> {
         self.cluster.clone()
     }
@@ -76,10 +79,10 @@ mod tests {
 
     #[test]
     fn cluster_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {
-        let spec = |parallel| Arc::new(JobSpec { parallel, ..JobSpec::default() });
+        let spec = |parallel| Arc::new(JobSpec { concurrency: parallel, ..JobSpec::default() });
         let job = |parallel| ClusterJob { spec: spec(parallel), problems: Vec::new() };
         let shown = |definitions: &Definitions, name: &str| {
-            definitions.find(&definitions.id(name)).map(|definition| definition.spec.parallel)
+            definitions.find(&definitions.id(name)).map(|definition| definition.spec.concurrency)
         };
         let jobs =
             BTreeMap::from([(FunctionId::new("own", "both"), job(2)), (FunctionId::new("other", "far"), job(3))]);

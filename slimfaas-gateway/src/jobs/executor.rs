@@ -1,25 +1,29 @@
 //! The leader's proposals to the log and requests to the cluster.
 //!
-//! A former leader may have sent the same ones, and each may take effect late. Then the log rejects the command as stale, a
-//! late Job stays suspended until the log has recorded its run, and a removal is confirmed with the majority first.
+//! A former leader may have sent the same ones, and each may take effect late. Then the log rejects the command as
+//! stale, a late Job stays suspended until the log has recorded its run, and a removal is confirmed with the majority
+//! first.
 
 use std::time::Duration;
 
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
+use slimfaas_runtime::clock;
 use slimfaas_store::StoreError;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_table::cluster::jobs::{JobError, RunName, RunToStart};
+use slimfaas_telemetry::trace::{SpanId, TraceContext};
+use slimfaas_telemetry::tracer::Message;
 
 use super::actions::ClusterAction;
 use super::handle::{JobStats, Jobs};
-use super::trace::{self, EndingRun};
+use super::trace;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For a majority to confirm that this node's state is current.
+/// Maximum wait for a majority to confirm that this node's state is current.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The action failed, and is to be repeated after a pause.
@@ -77,12 +81,13 @@ fn record(jobs: &Jobs, command: &JobCommand) {
     }
 }
 
-pub(super) fn spec_of(jobs: &Jobs, id: RequestId) -> Result<Option<RunSpec>, StoreError> {
+pub(super) fn spec_of(jobs: &Jobs, id: RunId) -> Result<Option<RunSpec>, StoreError> {
     let text = jobs.store.job_spec(id)?;
     Ok(text.map(|text| serde_json::from_slice(&text).unwrap_or_default()))
 }
 
-/// `held`: the suspended instance of the run. `has_ended`: the log knows its end, or no longer knows the run.
+/// Executes one action. `held` identifies the suspended instance of the run; `has_ended` means that the log has
+/// recorded the run's end, or no longer has the run.
 pub(super) async fn execute(
     jobs: &Jobs,
     action: ClusterAction,
@@ -123,7 +128,9 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     let Some(run) = view.runs.get(&name.id) else { return Ok(()) };
     let RunPhase::Started { at_ms, is_created: false } = run.phase else { return Ok(()) };
     let Some(mut spec) = spec_of(jobs, name.id)? else { return Ok(()) };
-    trace::hand_over(jobs, name.id, &mut spec);
+    if jobs.tracer.is_some() {
+        trace::hand_over(name.id, &mut spec);
+    }
     let (id, job) = (name.id, name.job.clone());
     let start = RunToStart { name, spec, queued_ms: run.queued_ms, started_ms: at_ms };
     match jobs.runner.create(&start).await {
@@ -150,5 +157,36 @@ async fn check(jobs: &Jobs, name: &RunName, has_ended: bool) -> Result<(), Retry
         }
         // If it exists, the watch will show it.
         Ok(true) | Err(_) => Err(RetryLater),
+    }
+}
+
+/// A run whose end is about to be stored, which removes its spec.
+struct EndingRun {
+    context: TraceContext,
+    message: Message,
+    span: SpanId,
+    started_ms: u64,
+    has_failed: bool,
+}
+
+impl EndingRun {
+    /// Captures the run that `command` ends. Returns `None` for other commands, and for runs without a trace.
+    fn of(jobs: &Jobs, command: &JobCommand) -> Option<Self> {
+        let JobCommand::Finish { id, end } = command else { return None };
+        jobs.tracer.as_ref()?;
+        let spec = spec_of(jobs, *id).ok()??;
+        let run = jobs.store.jobs().ok()?.runs.remove(id)?;
+        let started_ms = run.started_ms()?;
+        let message = Message { destination: run.job.name, id: Some(id.to_string()), attempt: 1, function: None };
+        let has_failed = matches!(end, RunEnd::Failed(_));
+        Some(Self { context: trace::read(&spec)?, message, span: trace::span_of(*id), started_ms, has_failed })
+    }
+
+    fn record(self, jobs: &Jobs) {
+        let Some(tracer) = &jobs.tracer else { return };
+        let Self { context, message, span, started_ms, has_failed } = self;
+        let sender = Some(context.span).filter(|sender| *sender != span);
+        let context = TraceContext { span, ..context };
+        tracer.end_run(context, sender, message, (started_ms, clock::unix_millis()), has_failed);
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rand::RngCore;
 use slimfaas_config::JobLimits;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
 use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
@@ -22,31 +22,38 @@ use super::definitions::Definitions;
 use super::resolve::Requester;
 use super::trace;
 
-/// For a majority to have a command on its disks.
+/// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cheap to clone.
+/// Handle that creates and deletes runs and schedules. Cheap to clone.
 #[derive(Clone)]
 pub struct Jobs {
+    /// Store that holds the runs and schedules.
     pub store: Store,
+    /// The defined jobs.
     pub definitions: Definitions,
+    /// Executes runs in the cluster.
     pub runner: Arc<dyn JobRunner>,
+    /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
+    /// Counters for metrics.
     pub stats: Arc<JobStats>,
-    /// `None`: no traces are exported.
+    /// Tracer of runs; `None` if no traces are exported.
     pub tracer: Option<Arc<Tracer>>,
 }
 
-/// Counted by this process.
+/// Job counters of this process.
 #[derive(Debug, Default)]
 pub struct JobStats {
     /// Runs that callers requested from this node.
     pub asked: AtomicU64,
+    /// Requested runs that this node could not store.
     pub refused: AtomicU64,
     /// Schedules that this node fired as the leader.
     pub fired: AtomicU64,
-    /// Runs whose end this node reported to the log.
+    /// Runs whose success this node reported to the log.
     pub succeeded: AtomicU64,
+    /// Runs whose failure this node reported to the log.
     pub failed: AtomicU64,
     /// Failed requests to the cluster about a run.
     pub not_taken: AtomicU64,
@@ -58,25 +65,33 @@ impl JobStats {
     }
 }
 
+/// Failure to change a run or a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JobsError {
+    /// A limit on queued runs or schedules was reached.
     #[error("limit reached: {}", .0.as_str())]
     Full(Limit),
+    /// The encoded spec exceeds this many bytes.
     #[error("the stored spec would exceed {0} bytes")]
     TooLarge(u64),
+    /// The proposal failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 impl Jobs {
     /// Stores a run, and returns its id once a majority has it on its disks. `sender`: the trace of the request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the spec is too large, too many runs are queued, or the proposal fails.
     pub async fn run(
         &self,
         job: &FunctionId,
         spec: RunSpec,
         requester: Requester,
         sender: Option<TraceContext>,
-    ) -> Result<RequestId, JobsError> {
+    ) -> Result<RunId, JobsError> {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
         let stored = self.propose(JobCommand::Run(run)).await;
@@ -84,26 +99,35 @@ impl Jobs {
         stored.map(|_reply| id)
     }
 
-    /// Returns whether the run existed.
-    pub async fn delete(&self, id: RequestId) -> Result<bool, JobsError> {
+    /// Deletes a run, and returns whether it existed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the proposal fails.
+    pub async fn delete(&self, id: RunId) -> Result<bool, JobsError> {
         Ok(self.propose(JobCommand::Delete { id }).await? == Reply::Done)
     }
 
+    /// Stores a schedule, and returns its id once a majority has it on its disks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is too large, there are too many schedules, or the proposal fails.
     pub async fn schedule(
         &self,
         job: &FunctionId,
         request: &ScheduleRequest,
         requester: Requester,
-    ) -> Result<RequestId, JobsError> {
-        let (id, spec) = (new_id(), self.encoded(request)?);
+    ) -> Result<ScheduleId, JobsError> {
+        let (id, spec) = (ScheduleId::new(clock::unix_millis(), entropy()), self.encoded(request)?);
         let (job_max, total_max) =
             (requester.share(self.limits.schedules_per_job), requester.share(self.limits.schedules));
         self.propose(JobCommand::Schedule { id, job: job.clone(), spec, job_max, total_max }).await?;
         Ok(id)
     }
 
-    /// Returns whether the schedule existed.
-    pub(crate) async fn unschedule(&self, id: RequestId) -> Result<bool, JobsError> {
+    /// Deletes a schedule, and returns whether it existed.
+    pub(crate) async fn unschedule(&self, id: ScheduleId) -> Result<bool, JobsError> {
         Ok(self.propose(JobCommand::Unschedule { id }).await? == Reply::Done)
     }
 
@@ -112,9 +136,9 @@ impl Jobs {
         job: &FunctionId,
         mut spec: RunSpec,
         requester: Requester,
-        sender: impl FnOnce(RequestId) -> Option<TraceContext>,
+        sender: impl FnOnce(RunId) -> Option<TraceContext>,
     ) -> Result<NewRun, JobsError> {
-        let id = new_id();
+        let id = RunId::new(clock::unix_millis(), entropy());
         if let Some(sender) = sender(id) {
             trace::store(&mut spec, &sender);
         }
@@ -144,8 +168,8 @@ impl Jobs {
 }
 
 impl Requester {
-    /// The part of a limit that requests of this origin may fill. A quarter is reserved for callers from inside, so that
-    /// callers from outside cannot lock them out.
+    /// The part of a limit that requests of this origin may fill. A quarter is reserved for callers from inside, so
+    /// that callers from outside cannot lock them out.
     fn share(self, limit: u32) -> u32 {
         match self {
             Self::Inside => limit,
@@ -154,10 +178,10 @@ impl Requester {
     }
 }
 
-fn new_id() -> RequestId {
+fn entropy() -> [u8; 10] {
     let mut entropy = [0; 10];
     Entropy.fill_bytes(&mut entropy);
-    RequestId::new(clock::unix_millis(), entropy)
+    entropy
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! A definition and a request put together: what a run is. Pure.
+//! Combines a job's definition and a request into the spec of a run. Pure.
 //!
-//! Callers from inside may change whatever the definition allows them to. Callers from outside may not choose what runs,
-//! with which permissions, or what it waits for: they set arguments, and those variables that the job's owner lists. Variables
-//! such as `LD_PRELOAD` or `NODE_OPTIONS` are code; no list of the dangerous ones would ever be complete.
+//! Callers from inside may change whatever the definition allows them to. Callers from outside may not choose what
+//! runs, with which permissions, or what it waits for: they set arguments, and those variables that the job's owner
+//! lists. Variables such as `LD_PRELOAD` or `NODE_OPTIONS` are code; no list of the dangerous ones would ever be
+//! complete.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +11,19 @@ use slimfaas_model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, Ru
 
 use super::quantity;
 
-/// Arguments, variables or dependencies of one run; their total size has a limit of its own.
+/// Maximum number of arguments, variables or dependencies of one run; their total size has a separate limit.
 pub(crate) const ENTRIES_MAX: usize = 1000;
 
-/// Where a request for a run comes from.
+/// Origin of a request for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requester {
     /// A workload of the job's namespace, an administrator, or the job's owner.
     Inside,
+    /// Any other caller.
     Outside,
 }
 
-/// Why a request is rejected; the text is sent to the caller.
+/// Reason why a request is rejected; the text is sent to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RunRefusal {
     #[error("Image: {0:?} is neither this job's image nor matched by its ImagesWhitelist")]
@@ -70,7 +72,7 @@ pub(crate) fn resolve(job: &JobSpec, request: &RunRequest, requester: Requester)
         environments: merged(&job.environments, asked),
         resources: capped(&job.resources, request.resources.as_ref())?,
         depends_on: depends_on.clone(),
-        // These come from the definition, whatever the request contains (reference §1.14).
+        // These come from the definition, whatever the request contains, as in SlimFaas (.NET).
         backoff_limit: job.backoff_limit,
         ttl_seconds: job.ttl_seconds,
         restart_policy: job.restart_policy,
@@ -102,7 +104,7 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
     }
 }
 
-/// The same for a schedule in the job's definition, which may also set backoff limit, time to live and restart policy.
+/// Resolves a schedule of the job's definition, which may also set backoff limit, time to live and restart policy.
 pub(crate) fn resolve_configured(job: &JobSpec, request: &RunRequest) -> Result<RunSpec, RunRefusal> {
     let run = resolve(job, request, Requester::Inside)?;
     Ok(RunSpec {
@@ -118,7 +120,7 @@ fn may_run(job: &JobSpec, image: &str) -> bool {
     image == job.image || job.images_whitelist.iter().any(|pattern| matches(pattern.trim(), image))
 }
 
-/// Whether `pattern`, in which `*` stands for any characters, matches the whole of `text`.
+/// Returns whether `pattern`, in which `*` stands for any characters, matches the whole of `text`.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
@@ -151,7 +153,7 @@ fn check_variables(job: &JobSpec, variables: &[EnvVar], requester: Requester) ->
     Ok(())
 }
 
-/// Merged by name; the request takes precedence.
+/// Merges variables by name; the request takes precedence.
 fn merged(own: &[EnvVar], asked: &[EnvVar]) -> Vec<EnvVar> {
     let kept = own.iter().filter(|own| !asked.iter().any(|asked| asked.name == own.name));
     kept.chain(asked).cloned().collect()

@@ -10,14 +10,14 @@ use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory
 use slimfaas_config::JobLimits;
 use slimfaas_config::jobs::JobsConfiguration;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_store::Store;
 use slimfaas_store::state::jobs::command::RunEnd;
 use slimfaas_store::state::jobs::plan::RunPhase;
-use slimfaas_store::test_util::cluster::{Cluster, WAIT};
+use slimfaas_store::test_util::cluster::{StoreCluster, WAIT};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::ClusterFuture;
 use slimfaas_table::cluster::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
@@ -46,7 +46,7 @@ impl Wake for NothingToWake {
 
 /// The nodes, their workers, and the one cluster of processes that they share.
 struct Fixture {
-    stores: Cluster,
+    stores: StoreCluster,
     processes: Arc<LocalCluster>,
     table: Arc<Table>,
     workers: BTreeMap<&'static str, JoinSet<()>>,
@@ -68,7 +68,7 @@ impl Fixture {
         let processes = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
         let mut running = JoinSet::new();
         running.spawn(Arc::clone(&processes).run(std::future::pending()));
-        let stores = Cluster::of(&NODES).await;
+        let stores = StoreCluster::of(&NODES).await;
         let (end, _dir) = (drain::channel(), dir);
         let mut fixture = Self { stores, processes, table, workers: BTreeMap::new(), running, _end: end, _dir };
         for node in NODES {
@@ -99,7 +99,7 @@ impl Fixture {
         self.workers.insert(node, tasks);
     }
 
-    /// Like `kill -9`: neither the worker nor the store shuts down cleanly.
+    /// Stops a node like `kill -9`: neither the worker nor the store shuts down cleanly.
     async fn kill(&mut self, node: &str) {
         if let Some(mut worker) = self.workers.remove(node) {
             worker.shutdown().await;
@@ -160,7 +160,7 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(WAIT, looking).await.is_ok(), "not {what}");
+    assert!(tokio::time::timeout(WAIT, looking).await.is_ok(), "timed out waiting until {what}");
 }
 
 fn at(text: &str) -> DateTime<Utc> {
@@ -177,10 +177,10 @@ const JOB: &str = "  report:\n    command: [/bin/true]\n    ttlSecondsAfterFinis
                    SlimFaas/Job: \"true\"\n      SlimFaas/NumberParallelJob: \"4\"\n      SlimFaas/Schedules: \
                    '[{\"Schedule\": \"30 2 * * *\", \"TimeZone\": \"Europe/Paris\"}]'\n";
 
-/// A configured schedule and a requested one are due at `planned`, and the leader is killed `kill_after_ms` later. Each must
-/// fire once for that instant.
+/// A configured schedule and a requested one are due at `planned`, and the leader is killed `kill_after_ms` later. Each
+/// must fire once for that instant.
 async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
-    clock::simulate_utc(clock::now(), planned - chrono::TimeDelta::seconds(30));
+    clock::simulate_utc(clock::now(), planned - chrono::TimeDelta::minutes(10));
     let mut fixture = Fixture::new(JOB).await;
     let leader = fixture.stores.leader().await;
     let job = FunctionId::new("default", "report");
@@ -193,10 +193,13 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     let store = fixture.stores.store(&leader);
     until("both schedules are known", || store.jobs().unwrap().schedules.len() == 2).await;
     // The worker sleeps until the firing according to the old clock, and must notice the new one.
-    let now = clock::utc();
     let begin = planned - chrono::TimeDelta::milliseconds(1500);
-    assert!(now < begin, "the machine is too slow for this test: {now}");
-    clock::simulate_utc(clock::now(), begin);
+    // The wall clock is held at `begin` until the log has accepted the jump, however long that takes.
+    let has_jumped = || {
+        clock::simulate_utc(clock::now(), begin);
+        store.time_ms() >= millis(begin)
+    };
+    until("the log time follows the wall clock", has_jumped).await;
     // Any change wakes the worker; here a schedule that does not fire.
     let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
     fixture.jobs(&leader).schedule(&job, &far, Requester::Inside).await.unwrap();
@@ -218,7 +221,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     let last: Vec<u64> = view.schedules.values().map(|schedule| schedule.last_ms).collect();
     assert_eq!(last.iter().filter(|last| **last == millis(planned)).count(), 2, "{view:#?}");
     let seen = fixture.processes.runs().borrow().clone().unwrap_or_default();
-    let of_processes: Vec<RequestId> = seen.keys().copied().collect();
+    let of_processes: Vec<RunId> = seen.keys().copied().collect();
     assert_eq!(of_processes, view.runs.keys().copied().collect::<Vec<_>>(), "each was one process");
     fixture.running.shutdown().await;
 }
@@ -230,7 +233,7 @@ fn schedules_fire_once_across_daylight_saving_and_a_killed_leader() {
     std::thread::scope(|scope| {
         for planned in planned {
             for kill_after_ms in [-20, 0, 15, 40, 150] {
-                // A thread each: the simulated clock is a thread's.
+                // Each case has its own thread, because the simulated clock is thread-local.
                 scope.spawn(move || {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
                     runtime.block_on(fires_once(planned, kill_after_ms));
@@ -272,8 +275,8 @@ async fn limits_concurrent_log_streams() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(WAIT, room).await.is_ok(), "a closed stream frees its place");
-    let unknown_run = RunName { id: RequestId([1; 16]), job: run.job };
+    assert!(tokio::time::timeout(WAIT, room).await.is_ok(), "a closed stream releases its permit");
+    let unknown_run = RunName { id: RunId([1; 16]), job: run.job };
     drop(readers);
     let unknown = async {
         while read(&unknown_run).await.err() != Some(LogError::Unknown) {

@@ -1,5 +1,5 @@
-//! The loop of the node that leads the store: it reads the state of the log and of the cluster, and executes the actions
-//! that follow.
+//! The loop of the node that leads the store: it reads the state of the log and of the cluster, and executes the
+//! actions that follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use futures::future::join_all;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
@@ -32,7 +32,7 @@ use super::trace::span_of;
 /// Pause after a failure of the store.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Least time between two passes; a busy log changes thousands of times a second.
+/// Minimum time between two passes; a busy log changes thousands of times a second.
 const PASS_SPACING: Duration = Duration::from_millis(20);
 
 /// Functions that runs depend on are marked as called this often, so that they stay awake; timeouts are seconds.
@@ -43,7 +43,7 @@ const MISSING_AFTER: Duration = Duration::from_secs(5);
 
 /// A queued run whose job or dependency does not exist is deleted after this time, so that it does not block others
 /// forever. Until then the missing workload may be deployed, or come back after a night.
-const HOPELESS_AFTER: Duration = Duration::from_secs(24 * 3600);
+const UNSATISFIABLE_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// First and longest pause before a failed request for a run is repeated; doubled each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
@@ -54,30 +54,32 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest sleep, so that a change of the wall clock is noticed.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
-/// Concurrent requests to the cluster.
+/// Maximum number of concurrent requests to the cluster.
 const REQUESTS_MAX: usize = 16;
 
+/// Reconciles runs and schedules with the cluster while this node leads the store.
 pub struct JobsWorker {
     jobs: Jobs,
     table: Arc<Table>,
     cluster: Arc<dyn Cluster>,
     wake: Arc<dyn Wake>,
     /// Dependencies of queued and started runs.
-    depends: BTreeMap<RequestId, Vec<String>>,
+    depends: BTreeMap<RunId, Vec<String>>,
     /// Failed requests: how often, and when they are repeated.
-    failed: BTreeMap<RequestId, (u32, Instant)>,
+    failed: BTreeMap<RunId, (u32, Instant)>,
     /// Successful requests, which are not repeated before the given time, since watches lag.
-    done: BTreeMap<RequestId, (ClusterAction, Instant)>,
+    done: BTreeMap<RunId, (ClusterAction, Instant)>,
     /// Created runs that the cluster does not show, and since when.
-    missing: BTreeMap<RequestId, Instant>,
+    missing: BTreeMap<RunId, Instant>,
     /// Queued runs whose job or dependency does not exist, and since when.
-    hopeless: BTreeMap<RequestId, Instant>,
+    unsatisfiable: BTreeMap<RunId, Instant>,
     /// Runs with a request in progress.
-    busy: BTreeMap<RequestId, task::Id>,
-    requests: JoinSet<(RequestId, ClusterAction, Result<(), RetryLater>)>,
+    busy: BTreeMap<RunId, task::Id>,
+    requests: JoinSet<(RunId, ClusterAction, Result<(), RetryLater>)>,
 }
 
 impl JobsWorker {
+    /// Creates the worker. It checks and wakes the dependencies of runs through `table`, `cluster` and `wake`.
     pub fn new(jobs: Jobs, table: Arc<Table>, cluster: Arc<dyn Cluster>, wake: Arc<dyn Wake>) -> Self {
         Self {
             jobs,
@@ -88,7 +90,7 @@ impl JobsWorker {
             failed: BTreeMap::new(),
             done: BTreeMap::new(),
             missing: BTreeMap::new(),
-            hopeless: BTreeMap::new(),
+            unsatisfiable: BTreeMap::new(),
             busy: BTreeMap::new(),
             requests: JoinSet::new(),
         }
@@ -125,7 +127,7 @@ impl JobsWorker {
         }
     }
 
-    /// Executes what is to be done now, and returns the time until there may be more.
+    /// Executes the actions that are due, and returns the time until the next pass.
     async fn reconcile(&mut self) -> Result<Duration, StoreError> {
         let store = self.jobs.store.clone();
         store.catch_up(CATCH_UP_TIMEOUT).await?;
@@ -156,7 +158,7 @@ impl JobsWorker {
         Ok(if has_failed { RETRY_DELAY } else { sleep.max(Duration::from_millis(1)) })
     }
 
-    /// The wall clock, but never ahead of the log's time: the log would reject an instant in its future, and the missed
+    /// The wall clock, but never ahead of the log time: the log would reject an instant in its future, and the missed
     /// instants before it would not fire.
     fn now(&self) -> DateTime<Utc> {
         let log = i64::try_from(self.jobs.store.time_ms()).ok().and_then(DateTime::from_timestamp_millis);
@@ -174,31 +176,31 @@ impl JobsWorker {
         let missing = actions::lasting(&mut self.missing, &unseen, now, MISSING_AFTER);
         let in_backoff = self.failed.iter().filter(|(_, (_, at))| *at > now).map(|(id, _)| *id);
         let busy = self.busy.keys().copied().chain(in_backoff).collect();
-        let mut parallel = BTreeMap::new();
+        let mut concurrency = BTreeMap::new();
         for run in view.runs.values() {
             if let Some(definition) = self.jobs.definitions.find(&run.job) {
-                parallel.insert(run.job.clone(), definition.spec.parallel);
+                concurrency.insert(run.job.clone(), definition.spec.concurrency);
             }
         }
         let (blocked, mut without) = self.blocked(view);
         if self.jobs.definitions.is_complete() {
             let queued = view.runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued);
-            without.extend(queued.filter(|(_, run)| !parallel.contains_key(&run.job)).map(|(id, _)| *id));
+            without.extend(queued.filter(|(_, run)| !concurrency.contains_key(&run.job)).map(|(id, _)| *id));
         }
-        let hopeless = actions::lasting(&mut self.hopeless, &without, now, HOPELESS_AFTER);
+        let unsatisfiable = actions::lasting(&mut self.unsatisfiable, &without, now, UNSATISFIABLE_AFTER);
         Ok(actions::for_runs(&RunsInput {
             view,
             seen,
             now_ms: self.jobs.store.time_ms(),
-            parallel: &parallel,
+            concurrency: &concurrency,
             blocked: &blocked,
             busy: &busy,
             missing: &missing,
-            hopeless: &hopeless,
+            unsatisfiable: &unsatisfiable,
         }))
     }
 
-    /// Until a missing run is checked, a failed request is repeated, or dependencies are marked as called.
+    /// Returns the time until a missing run is checked, a request is retried, or dependencies are marked as called.
     fn sleep_for_runs(&self) -> Duration {
         let now = clock::now();
         let missing = self.missing.values().map(|since| *since + MISSING_AFTER);
@@ -227,7 +229,7 @@ impl JobsWorker {
 
     /// The runs whose dependencies are not ready, and the queued ones with a dependency that does not exist. Wakes
     /// dependencies that are not ready, and keeps the others awake.
-    fn blocked(&self, view: &JobsView) -> (BTreeSet<RequestId>, BTreeSet<RequestId>) {
+    fn blocked(&self, view: &JobsView) -> (BTreeSet<RunId>, BTreeSet<RunId>) {
         let (table, now) = (self.table.view(), Tick::of(clock::now()));
         let (mut blocked, mut without) = (BTreeSet::new(), BTreeSet::new());
         for (id, names) in &self.depends {
@@ -287,9 +289,9 @@ impl JobsWorker {
         Some(JobCommand::Fire { schedule, planned_ms, run: run.ok() })
     }
 
-    /// Sends a request to the cluster, unless it was sent a moment ago or too many are in progress. The next pass repeats
-    /// the decision.
-    fn request(&mut self, id: RequestId, action: ClusterAction, view: &JobsView, seen: &SeenRuns) {
+    /// Sends a request to the cluster, unless it was sent a moment ago or too many are in progress. The next pass
+    /// repeats the decision.
+    fn request(&mut self, id: RunId, action: ClusterAction, view: &JobsView, seen: &SeenRuns) {
         let is_done = self.done.get(&id).is_some_and(|(done, _)| *done == action);
         let (run, seen) = (view.runs.get(&id), seen.get(&id));
         let Some(job) = run.map(|run| &run.job).or(seen.map(|seen| &seen.job)) else { return };
@@ -305,7 +307,7 @@ impl JobsWorker {
         self.busy.insert(id, request.id());
     }
 
-    fn ended(&mut self, ended: Result<(RequestId, ClusterAction, Result<(), RetryLater>), JoinError>) {
+    fn ended(&mut self, ended: Result<(RunId, ClusterAction, Result<(), RetryLater>), JoinError>) {
         let (id, action, result) = match ended {
             Ok(ended) => ended,
             Err(panicked) => {
@@ -326,7 +328,7 @@ impl JobsWorker {
         }
     }
 
-    fn back_off(&mut self, id: RequestId) {
+    fn back_off(&mut self, id: RunId) {
         JobStats::count(&self.jobs.stats.not_taken);
         let (first, longest) = BACKOFF;
         let times = self.failed.get(&id).map_or(0, |(times, _)| *times);
@@ -360,7 +362,7 @@ impl JobsChanges {
         }
     }
 
-    /// Waits for a change. `functions`: also of the functions' readiness.
+    /// Waits for a change, including one of the functions' readiness if `functions` is set.
     async fn any(&mut self, functions: bool) {
         let Self { store, generation, applied, runs, definitions, table, role } = self;
         let log = async {
@@ -388,7 +390,7 @@ impl JobsChanges {
     }
 }
 
-/// Never resolves after the sender has ended.
+/// Waits for a change; never resolves after the sender was dropped.
 async fn changed<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending().await

@@ -1,10 +1,12 @@
-//! Conversion between the versions of OpenAPI: Swagger 2 to 3.0, and schemas of 3.0 to those of 3.1.
+//! Converts Swagger 2 documents to OpenAPI 3.0, and OpenAPI 3.0 schemas to 3.1.
+//!
+//! Pure.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::document::{ApiDocument, Copies, Dialect};
+use super::memory::CopyBudget;
 use super::parts::{METHODS, Object, Part, walk};
 
 /// Fields of a Swagger 2 parameter or header that OpenAPI 3 has in its schema.
@@ -28,12 +30,12 @@ const SCHEMA_FIELDS: [&str; 17] = [
     "x-nullable",
 ];
 
-/// The places of components in Swagger 2.
-const PLACES: [(&str, &str); 2] =
+/// Reference prefixes of components in Swagger 2, with their OpenAPI 3 equivalents.
+const REFERENCE_PREFIXES: [(&str, &str); 2] =
     [("#/definitions/", "#/components/schemas/"), ("#/responses/", "#/components/responses/")];
 
-/// A Swagger 2 document as OpenAPI 3.0.
-pub(super) fn from_swagger(mut old: Value, copies: &Copies) -> Value {
+/// Converts a Swagger 2 document to OpenAPI 3.0.
+pub(super) fn from_swagger(mut old: Value, copies: &CopyBudget) -> Value {
     let shared = Shared {
         parameters: old["parameters"].take(),
         consumes: old["consumes"].take(),
@@ -67,16 +69,16 @@ pub(super) fn from_swagger(mut old: Value, copies: &Copies) -> Value {
     })
 }
 
-/// What operations of a Swagger 2 document have in common. OpenAPI 3 repeats it in each.
+/// Document-level defaults of Swagger 2, which OpenAPI 3 repeats in each operation.
 struct Shared<'a> {
     parameters: Value,
     consumes: Value,
     produces: Value,
-    copies: &'a Copies,
+    copies: &'a CopyBudget,
 }
 
 impl Shared<'_> {
-    /// A list of parameters, with copies of those that it only names.
+    /// Returns a parameter list with its references inlined.
     fn parameters(&self, list: Option<Value>) -> Vec<Value> {
         let Some(Value::Array(list)) = list else { return Vec::new() };
         let full = list.into_iter().map(|parameter| {
@@ -130,7 +132,7 @@ impl Shared<'_> {
     fn convert_response(&self, response: &mut Value, produces: &Value) {
         let Value::Object(response) = response else { return };
         if let Some(Value::String(reference)) = response.get_mut("$ref") {
-            *reference = moved(reference);
+            *reference = convert_reference(reference);
             return;
         }
         response.remove("examples");
@@ -142,7 +144,7 @@ impl Shared<'_> {
         headers.into_iter().flat_map(Object::values_mut).for_each(move_schema);
     }
 
-    /// One schema for each media type.
+    /// Builds a `content` object with a copy of `schema` for each media type.
     fn content(&self, types: &Value, schema: &Value) -> Value {
         let mut types: Vec<&str> = types.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         if types.is_empty() {
@@ -176,7 +178,7 @@ fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
     json!({"content": {media_type: {"schema": schema}}})
 }
 
-/// Moves what describes the value of a parameter, header or form field to its schema.
+/// Moves the type and constraints of a parameter, header or form field into its schema.
 fn move_schema(parameter: &mut Value) {
     let Value::Object(parameter) = parameter else { return };
     let mut schema: Value =
@@ -188,7 +190,7 @@ fn move_schema(parameter: &mut Value) {
         Some("ssv") => ("spaceDelimited", false),
         Some("pipes") => ("pipeDelimited", false),
         // Lists in queries are separated by commas, unlike in OpenAPI 3.
-        _ if parameter.get("in").is_some_and(|place| place == "query") => ("form", false),
+        _ if parameter.get("in").is_some_and(|location| location == "query") => ("form", false),
         _ => return,
     };
     if parameter["schema"]["type"] == "array" {
@@ -197,15 +199,15 @@ fn move_schema(parameter: &mut Value) {
     }
 }
 
-fn moved(reference: &str) -> String {
-    let place = PLACES.iter().find_map(|(old, new)| Some((reference.strip_prefix(old)?, new)));
-    place.map_or_else(|| reference.to_owned(), |(name, new)| format!("{new}{name}"))
+fn convert_reference(reference: &str) -> String {
+    let matched = REFERENCE_PREFIXES.iter().find_map(|(old, new)| Some((reference.strip_prefix(old)?, new)));
+    matched.map_or_else(|| reference.to_owned(), |(name, new)| format!("{new}{name}"))
 }
 
 fn convert_schema(schema: &mut Value) {
     walk(schema, Part::Schema, &mut |schema, _| {
         if let Some(Value::String(reference)) = schema.get_mut("$ref") {
-            *reference = moved(reference);
+            *reference = convert_reference(reference);
         }
         if let Some(property @ Value::String(_)) = schema.get_mut("discriminator") {
             *property = json!({"propertyName": property.take()});
@@ -243,21 +245,8 @@ fn convert_security(scheme: &mut Value) {
     *scheme = json!({"type": "oauth2", "flows": {flow: details}});
 }
 
-/// Writes the schemas of a document as OpenAPI 3.1 does.
-pub(super) fn upgrade(document: &mut ApiDocument) {
-    if document.dialect == Dialect::V3_1 {
-        return;
-    }
-    document.dialect = Dialect::V3_1;
-    document.walk(&mut |object, part| {
-        if part == Part::Schema {
-            upgrade_schema(object);
-        }
-        true
-    });
-}
-
-fn upgrade_schema(schema: &mut Object) {
+/// Converts one schema from OpenAPI 3.0 to 3.1.
+pub(super) fn upgrade_schema(schema: &mut Object) {
     if schema.remove("nullable") == Some(true.into())
         && let Some(kind @ Value::String(_)) = schema.get_mut("type")
     {

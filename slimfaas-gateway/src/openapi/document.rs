@@ -1,38 +1,37 @@
-//! The normal form of a function's API document: OpenAPI 3 in which each reference resolves, whatever the function sent.
+//! Normalizes a function's API document to OpenAPI 3 in which every reference resolves.
+//!
+//! Pure.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use slimfaas_model::path;
 
 use super::convert;
+use super::memory::{CopyBudget, tree_bytes};
 use super::parts::{ComponentId, METHODS, Object, Part, SECTIONS, walk};
 
-/// What a function answers instead of a usable document.
+/// Reason why a function's response is not a usable document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unusable {
+pub(super) enum InvalidDocument {
     #[error("the document is not JSON")]
     NotJson,
     #[error("the document is neither OpenAPI 3 nor Swagger 2")]
     UnknownVersion,
-    #[error("the document has too many parts, or too many levels")]
+    #[error("the document is too complex or too deeply nested")]
     TooComplex,
 }
 
-/// Memory of a document as a tree. A common one takes 20 times the size of its text.
+/// Memory limit of a parsed document, in bytes. A typical one takes 20 times the size of its text.
 const TREE_BYTES_MAX: usize = 64 << 20;
 
-/// The least that an object takes in a tree.
-const OBJECT_BYTES: usize = 640;
+/// Maximum nesting depth. Some JSON parsers accept only 64 levels, and would reject the merged document.
+const DEPTH_MAX: usize = 56;
 
-/// Some readers of JSON accept no more than 64 levels, and would fail on the document of all functions.
-const LEVELS_MAX: usize = 56;
-
-/// The longest path of a server: it is added to each path.
+/// Maximum length of a server's base path in bytes, since it is prepended to every path.
 const BASE_PATH_BYTES_MAX: usize = 256;
 
-/// The version decides how schemas are written.
+/// OpenAPI version, which determines the schema syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Dialect {
     V3_0,
@@ -43,25 +42,25 @@ pub(super) enum Dialect {
 pub(super) struct ApiDocument {
     pub(super) dialect: Dialect,
     pub(super) title: String,
-    /// By the path that the function gets. Path items have operations, parameters and texts only.
+    /// Path items, keyed by the path that the function receives. Only operations, parameters and descriptions remain.
     pub(super) paths: Object,
     pub(super) components: Object,
 }
 
 impl ApiDocument {
-    pub(super) fn read(text: &[u8]) -> Result<Self, Unusable> {
+    pub(super) fn read(text: &[u8]) -> Result<Self, InvalidDocument> {
         parse(text).and_then(Self::new)
     }
 
-    pub(super) fn new(mut document: Value) -> Result<Self, Unusable> {
-        let copies = Copies(Cell::new(TREE_BYTES_MAX / 4));
+    pub(super) fn new(mut document: Value) -> Result<Self, InvalidDocument> {
+        let copies = CopyBudget::new(TREE_BYTES_MAX / 4);
         if document["swagger"] == "2.0" {
             document = convert::from_swagger(document, &copies);
         }
         let dialect = match document["openapi"].as_str() {
             Some(version) if version.starts_with("3.0") => Dialect::V3_0,
             Some(version) if version.starts_with("3.") => Dialect::V3_1,
-            _ => return Err(Unusable::UnknownVersion),
+            _ => return Err(InvalidDocument::UnknownVersion),
         };
         let title = document["info"]["title"].as_str().unwrap_or_default().chars().take(100).collect();
         let mut components = object(document["components"].take());
@@ -76,7 +75,7 @@ impl ApiDocument {
             }
         }
         if copies.is_exhausted() {
-            return Err(Unusable::TooComplex);
+            return Err(InvalidDocument::TooComplex);
         }
         let mut document = Self { dialect, title, paths, components };
         document.name_subtypes();
@@ -85,7 +84,21 @@ impl ApiDocument {
         Ok(document)
     }
 
-    /// Adds the mapping of each discriminator that relies on the names of the schemas derived from its own.
+    /// Converts the document's schemas to OpenAPI 3.1.
+    pub(super) fn upgrade(&mut self) {
+        if self.dialect == Dialect::V3_1 {
+            return;
+        }
+        self.dialect = Dialect::V3_1;
+        self.walk(&mut |object, part| {
+            if part == Part::Schema {
+                convert::upgrade_schema(object);
+            }
+            true
+        });
+    }
+
+    /// Adds an explicit mapping to each discriminator that relies on the names of its subtypes.
     fn name_subtypes(&mut self) {
         let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else { return };
         let mut subtypes: BTreeMap<String, Object> = BTreeMap::new();
@@ -104,7 +117,7 @@ impl ApiDocument {
         }
     }
 
-    /// Replaces references to what is not in this document: other files and hosts are never read.
+    /// Replaces dangling and external references; other files and hosts are never read.
     fn resolve(&mut self) {
         let names = |section: &Value| section.as_object().into_iter().flat_map(Object::keys).cloned().collect();
         let known = self.components.iter().map(|(section, content)| (section.clone(), names(content)));
@@ -119,55 +132,32 @@ impl ApiDocument {
             let Some(Value::Object(components)) = self.components.get_mut(section) else { continue };
             for (name, component) in components {
                 if !walk(component, part, visit) {
-                    *component = neutral(name, part);
+                    *component = placeholder(name, part);
                 }
             }
         }
     }
 }
 
-pub(super) fn parse(text: &[u8]) -> Result<Value, Unusable> {
+pub(super) fn parse(text: &[u8]) -> Result<Value, InvalidDocument> {
     if tree_bytes(text) > TREE_BYTES_MAX {
-        return Err(Unusable::TooComplex);
+        return Err(InvalidDocument::TooComplex);
     }
-    let document = serde_json::from_slice(text).map_err(|_error| Unusable::NotJson)?;
-    if levels(&document) > LEVELS_MAX { Err(Unusable::TooComplex) } else { Ok(document) }
+    let document = serde_json::from_slice(text).map_err(|_error| InvalidDocument::NotJson)?;
+    if depth(&document) > DEPTH_MAX { Err(InvalidDocument::TooComplex) } else { Ok(document) }
 }
 
-/// About the memory that a text takes once it is parsed.
-fn tree_bytes(text: &[u8]) -> usize {
-    text.len() + text.iter().filter(|byte| matches!(byte, b'{' | b'[')).count() * OBJECT_BYTES
-}
-
-fn levels(value: &Value) -> usize {
+fn depth(value: &Value) -> usize {
     let below = match value {
-        Value::Array(list) => list.iter().map(levels).max(),
-        Value::Object(object) => object.values().map(levels).max(),
+        Value::Array(list) => list.iter().map(depth).max(),
+        Value::Object(object) => object.values().map(depth).max(),
         _ => return 0,
     };
     1 + below.unwrap_or_default()
 }
 
-/// Memory for copies, which a document implies by using one thing in many places: a small one could become very large.
-pub(super) struct Copies(Cell<usize>);
-
-impl Copies {
-    /// `Null` if the memory is exhausted; then the document is unusable.
-    pub(super) fn of(&self, value: &Value) -> Value {
-        if self.is_exhausted() {
-            return Value::Null;
-        }
-        self.0.set(self.0.get().saturating_sub(tree_bytes(value.to_string().as_bytes())));
-        if self.is_exhausted() { Value::Null } else { value.clone() }
-    }
-
-    fn is_exhausted(&self) -> bool {
-        self.0.get() == 0
-    }
-}
-
-/// A component that stands for one that cannot be used, so that references to it still resolve.
-fn neutral(name: &str, part: Part) -> Value {
+/// Returns a placeholder for an invalid component, so that references to it still resolve.
+fn placeholder(name: &str, part: Part) -> Value {
     match part {
         Part::Response => json!({"description": ""}),
         Part::RequestBody => json!({"content": {}}),
@@ -190,7 +180,7 @@ fn is_composed(schema: &Value) -> bool {
     schema.get("oneOf").is_some() || schema.get("anyOf").is_some()
 }
 
-/// The path of the first server, without a slash at its end. Empty if it is too long.
+/// Returns the first server's path without a trailing slash, or an empty string if it is too long.
 fn base_path(servers: &Value) -> String {
     let server = &servers[0];
     let is_short = |text: &&str| text.len() <= BASE_PATH_BYTES_MAX;
@@ -209,8 +199,8 @@ fn base_path(servers: &Value) -> String {
     if path.is_empty() || path == "." { String::new() } else { format!("/{path}") }
 }
 
-/// Without servers, and with the document's security requirements in each operation that has none of its own.
-fn path_item(mut item: Value, components: &Object, security: &Value, copies: &Copies) -> Value {
+/// Normalizes a path item: removes servers, and adds the document's security requirements to operations without any.
+fn path_item(mut item: Value, components: &Object, security: &Value, copies: &CopyBudget) -> Value {
     if let Some(component) = item["$ref"].as_str().and_then(|target| ComponentId::parse(target, Part::PathItem)) {
         let target = components.get("pathItems").and_then(|items| items.get(&component.name));
         item = target.map(|item| copies.of(item)).unwrap_or_default();
@@ -228,7 +218,7 @@ fn path_item(mut item: Value, components: &Object, security: &Value, copies: &Co
     item.into()
 }
 
-/// Whether a value that is no part of a document looks as if it had one: some readers resolve references anywhere.
+/// Returns whether a value contains a `$ref`. Some tools resolve references even in unknown fields.
 fn has_reference(value: &Value) -> bool {
     match value {
         Value::Array(list) => list.iter().any(has_reference),
@@ -237,7 +227,7 @@ fn has_reference(value: &Value) -> bool {
     }
 }
 
-/// Makes one object refer to known components only. False: it cannot be used.
+/// Removes references to unknown components from one object. Returns false if the object must be dropped.
 fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<String>>) -> bool {
     let has = |section: &str, name: &str| known.get(section).is_some_and(|names| names.contains(name));
     let resolves = |reference: &str| {
@@ -287,7 +277,7 @@ fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<Str
         Part::Response => {
             object.entry("description").or_insert_with(|| "".into());
         }
-        // Its target would have to be found by a pointer into the paths.
+        // Links by `operationRef` are unsupported, since they point into the paths.
         Part::Link => return object.contains_key("operationId"),
         _ => {}
     }

@@ -14,26 +14,26 @@ use slimfaas_table::view::Endpoint;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::document::{self, ApiDocument, Unusable};
+use super::document::{self, ApiDocument, InvalidDocument};
 
-/// For all paths of one function.
+/// Timeout for trying all paths of one function.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const DOCUMENT_BYTES_MAX: usize = 2 << 20;
 
-/// A document takes a multiple of its size when it is parsed.
-static PARSED_AT_ONCE: Semaphore = Semaphore::const_new(1);
+/// Limits concurrent parsing, since a parsed document takes a multiple of its size.
+static PARSE_PERMITS: Semaphore = Semaphore::const_new(1);
 
-/// Where FastAPI, ASP.NET Core, Swashbuckle, springdoc and NestJS serve their documents; `/swagger.json` is that of others.
+/// Default document paths of FastAPI, ASP.NET Core, Swashbuckle, springdoc, NestJS and others.
 const USUAL_PATHS: [&str; 6] =
     ["/openapi.json", "/openapi/v1.json", "/swagger/v1/swagger.json", "/v3/api-docs", "/swagger.json", "/api-json"];
 
-/// Why there is no document. Shown to everybody who may call the function, so it contains no address.
+/// Reason for a missing document. Every caller of the function can see it, so it contains no address.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
-    #[error("the function has no document at the usual paths: name its path in SlimFaas/OpenApi, or none")]
+    #[error("the function has no document at the usual paths: set SlimFaas/OpenApi to its path, or to none")]
     NotFound,
-    #[error("the path in SlimFaas/OpenApi was answered with status {}", .0.as_u16())]
+    #[error("the path in SlimFaas/OpenApi returned status {}", .0.as_u16())]
     Status(StatusCode),
     #[error("the function did not send its document within {} s", TIMEOUT.as_secs())]
     Timeout,
@@ -41,14 +41,13 @@ pub(super) enum FetchError {
     Connection(#[source] io::Error),
     #[error("the function sent invalid HTTP")]
     Http(#[from] hyper::Error),
-    #[error("the document has more than {} MiB, or ended early", DOCUMENT_BYTES_MAX >> 20)]
+    #[error("the document is larger than {} MiB, or truncated", DOCUMENT_BYTES_MAX >> 20)]
     Body,
     #[error(transparent)]
-    Unusable(#[from] Unusable),
+    InvalidDocument(#[from] InvalidDocument),
 }
 
-/// The document as the function sent it, without white space. The request is no call: it neither needs a slot nor keeps
-/// the function awake.
+/// Fetches a function's document and minifies it. The request neither takes a slot nor keeps the function awake.
 pub(super) async fn fetch(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8>, FetchError> {
     timeout(TIMEOUT, fetch_any(endpoint, path)).await.unwrap_or(Err(FetchError::Timeout))
 }
@@ -68,25 +67,25 @@ async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8
             }
             continue;
         }
-        let turn = PARSED_AT_ONCE.acquire().await.expect("it is never closed");
-        let parsed = tokio::task::spawn_blocking(move || compact(&body)).await.unwrap_or(Err(Unusable::NotJson));
-        drop(turn);
+        let permit = PARSE_PERMITS.acquire().await.expect("it is never closed");
+        let parsed = tokio::task::spawn_blocking(move || compact(&body)).await.unwrap_or(Err(InvalidDocument::NotJson));
+        drop(permit);
         match parsed {
             Ok(document) => return Ok(document),
             // Single-page applications answer every path with a page.
-            Err(unusable) => problem = unusable.into(),
+            Err(invalid) => problem = invalid.into(),
         }
     }
     Err(problem)
 }
 
-fn compact(text: &[u8]) -> Result<Vec<u8>, Unusable> {
+fn compact(text: &[u8]) -> Result<Vec<u8>, InvalidDocument> {
     let document = document::parse(text)?;
     let compact = document.to_string().into_bytes();
     ApiDocument::new(document).map(|_usable| compact)
 }
 
-/// On a connection of its own, which ends with the response. The body is empty unless the status is 200.
+/// Sends a GET request on a dedicated connection. The returned body is empty unless the status is 200.
 async fn get(endpoint: &Endpoint, path: &str) -> Result<(StatusCode, Bytes), FetchError> {
     let stream = net::connect(&endpoint.address, TIMEOUT).await.map_err(FetchError::Connection)?;
     let path = format!("{}{path}", endpoint.base_path.as_deref().unwrap_or_default());

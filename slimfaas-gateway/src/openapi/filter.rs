@@ -1,4 +1,6 @@
-//! What a caller may see of an API document.
+//! Restricts an API document to the operations that a caller may use.
+//!
+//! Pure.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ pub(super) fn retain(document: &mut ApiDocument, allows: impl Fn(&str) -> bool) 
     document.components.retain(|_, section| section.as_object().is_some_and(|section| !section.is_empty()));
 }
 
-/// Removes links to operations that are not there.
+/// Removes links to missing operations.
 fn remove_links(document: &mut ApiDocument) {
     let operations = document.paths.values().flat_map(|item| METHODS.iter().filter_map(|method| item.get(*method)));
     let ids: BTreeSet<String> =

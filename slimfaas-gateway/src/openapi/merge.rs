@@ -1,20 +1,21 @@
-//! One document for several functions.
+//! Merges the API documents of several functions.
+//!
+//! Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::convert;
 use super::document::{ApiDocument, Dialect};
 use super::parts::{Object, Part, references};
 
-/// Functions that do not fit are listed as missing.
+/// Maximum size of a merged document in bytes. Functions that do not fit are listed as missing.
 pub(super) const MERGED_BYTES_MAX: usize = 16 << 20;
 
-const FULL: &str = "the description of all functions is full: ask for this one with ?function=";
+const FULL: &str = "the merged document is too large: request this function with ?function=";
 
-/// The operations of all functions, as JSON. `read` gets the document of a function, or the reason why there is none. It is
-/// called for one after the other, so that only one document is in memory as a tree.
+/// Returns the merged document as JSON. `read` returns a function's document, or the reason why it has none. Documents
+/// are read one at a time, so that only one parsed tree is in memory.
 pub(super) fn merge<E>(
     functions: &[&str],
     read: impl Fn(usize) -> Result<Result<ApiDocument, String>, E>,
@@ -23,7 +24,7 @@ pub(super) fn merge<E>(
     while let Some(name) = functions.get(next) {
         match read(next)? {
             Ok(document) if document.paths.is_empty() => {}
-            // One function with the newer version makes it that of all: begin again.
+            // A single document with a newer version upgrades all of them, so start over.
             Ok(document) if document.dialect > merged.dialect => {
                 (merged, next) = (Merged::new(document.dialect), 0);
                 continue;
@@ -40,7 +41,7 @@ struct Merged {
     dialect: Dialect,
     tags: Vec<Value>,
     missing: Object,
-    /// Members of JSON objects.
+    /// Serialized members of the `paths` object, one string per function.
     paths: Vec<String>,
     components: BTreeMap<String, Vec<String>>,
     bytes: usize,
@@ -52,10 +53,10 @@ impl Merged {
         Self { dialect, tags, missing, paths, components, bytes: 0 }
     }
 
-    /// Adds operations below the path by which the gateway serves the function.
+    /// Adds a function's operations under its route on the gateway.
     fn add(&mut self, name: &str, mut document: ApiDocument) {
         if self.dialect == Dialect::V3_1 {
-            convert::upgrade(&mut document);
+            document.upgrade();
         }
         rename(name, &mut document);
         let paths = document.paths.into_iter().map(|(path, item)| (format!("/function/{name}{path}"), item));
@@ -105,7 +106,7 @@ impl Merged {
     }
 }
 
-/// The text of a JSON object without its braces.
+/// Serializes a JSON object without its outer braces.
 fn members(object: impl Into<Value>) -> String {
     let mut text = object.into().to_string();
     text.pop();
@@ -125,7 +126,7 @@ fn rename(function: &str, document: &mut ApiDocument) {
             && let Some(id) = object.remove("operationId").as_ref().and_then(Value::as_str)
         {
             let id = format!("{function}_{id}");
-            // An id that a function has given twice would make the whole document invalid.
+            // A duplicate operation ID would make the whole document invalid.
             if part == Part::Link || operations.insert(id.clone()) {
                 object.insert("operationId".to_owned(), id.into());
             }
@@ -134,7 +135,7 @@ fn rename(function: &str, document: &mut ApiDocument) {
     });
 }
 
-/// Kubernetes allows no underscore in names of functions, so the first one ends it: `a.b_C` is never a component of `a`.
+/// Prefixes a component name with its function. Kubernetes names contain no underscore, so prefixes are unambiguous.
 fn component_name(function: &str, component: &str) -> String {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '.' | '-' | '_');
     let component: String = component.chars().map(|one| if is_allowed(one) { one } else { '_' }).collect();

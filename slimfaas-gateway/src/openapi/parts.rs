@@ -1,5 +1,7 @@
-//! Which object of an OpenAPI 3 document stands where. A walk that knows this does not take a property *named* `$ref`, or
+//! Typed traversal of an OpenAPI 3 document. It does not mistake a property *named* `$ref`, or
 //! the content of an example, for a reference.
+//!
+//! Pure.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +27,7 @@ pub(super) enum Part {
     Schema,
 }
 
-/// How a field contains parts.
+/// The kind of container in which a field holds parts.
 #[derive(Clone, Copy)]
 enum Shape {
     One,
@@ -57,7 +59,7 @@ pub(super) const SECTIONS: [(&str, Part); 10] = [
 ];
 
 impl Part {
-    /// Everything else is data, or a value without parts.
+    /// Returns the fields that contain parts; all others are data.
     fn fields(self) -> &'static [(&'static str, Shape, Self)] {
         match self {
             PathItem => &[
@@ -105,12 +107,12 @@ impl Part {
                 ("unevaluatedProperties", One, Schema),
                 ("contentSchema", One, Schema),
             ],
-            // The fields of a callback have any name: see `walk`.
+            // Callbacks have arbitrary field names: see `walk`.
             Example | Link | Callback | SecurityScheme => &[],
         }
     }
 
-    /// Whether a field has parts, which are walked, or data, which may have any content.
+    /// Returns whether a field holds either parts, which are traversed, or arbitrary literal data.
     pub(super) fn is_known(self, field: &str) -> bool {
         self == Callback
             || matches!(field, "example" | "examples" | "default" | "enum" | "const" | "value")
@@ -122,8 +124,8 @@ impl Part {
     }
 }
 
-/// Calls `visit` for `value` and each part below it, parents first, and removes those for which it returns false, and what
-/// is no object where one is required. Returns whether `value` itself is to be kept.
+/// Visits `value` and its descendant parts in pre-order. Removes parts that `visit` rejects, and values of the wrong
+/// type. Returns whether to keep `value` itself.
 pub(super) fn walk(value: &mut Value, part: Part, visit: &mut dyn FnMut(&mut Object, Part) -> bool) -> bool {
     let Value::Object(object) = value else { return part == Schema && value.is_boolean() };
     if !visit(object, part) {
@@ -138,7 +140,7 @@ pub(super) fn walk(value: &mut Value, part: Part, visit: &mut dyn FnMut(&mut Obj
             (One, value) => walk(value, *child, visit),
             (List, Value::Array(list)) => {
                 list.retain_mut(|value| walk(value, *child, visit));
-                // An empty list is no valid `allOf`.
+                // An empty list is not a valid `allOf`.
                 *child != Schema || !list.is_empty()
             }
             (Named, Value::Object(named)) => {
@@ -154,7 +156,7 @@ pub(super) fn walk(value: &mut Value, part: Part, visit: &mut dyn FnMut(&mut Obj
     true
 }
 
-/// A component, as `#/components/{section}/{name}` names it.
+/// Identifies the component at `#/components/{section}/{name}`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ComponentId {
     pub(super) section: &'static str,
@@ -162,7 +164,7 @@ pub(super) struct ComponentId {
 }
 
 impl ComponentId {
-    /// `None`: it names anything else, or a component that cannot stand where a `part` does.
+    /// Parses a reference. Returns `None` unless it names a component of the kind `part`.
     pub(super) fn parse(reference: &str, part: Part) -> Option<Self> {
         let section = part.section()?;
         let name = reference.strip_prefix("#/components/")?.strip_prefix(section)?.strip_prefix('/')?;
@@ -174,7 +176,7 @@ impl ComponentId {
     }
 }
 
-/// A segment of a JSON pointer in a URL's fragment.
+/// Decodes one segment of a JSON pointer in a URL fragment.
 fn unescape(segment: &str) -> String {
     percent::decode(segment).unwrap_or_else(|| segment.to_owned()).replace("~1", "/").replace("~0", "~")
 }
@@ -213,7 +215,7 @@ pub(super) fn references(object: &mut Object, part: Part, change: &mut dyn FnMut
     }
 }
 
-/// The components that `paths` need, directly or through others.
+/// Returns the components that `paths` reference, directly or transitively.
 pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet<ComponentId> {
     let mut found = BTreeSet::new();
     let mut pending = Vec::new();

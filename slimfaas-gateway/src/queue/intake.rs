@@ -1,7 +1,7 @@
 //! Accepts asynchronous requests and stores them through the replicated log.
 //!
 //! Admission is stricter than the limits in the log, which all nodes apply alike: a function may store no more than it
-//! leaves free, and uploads may only use space that stored elements do not need.
+//! leaves free, and uploads may only use space that queued requests do not need.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -22,14 +22,14 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
-use slimfaas_store::state::queue::element::{Policy, RETRIES_MAX, RequestLocation};
+use slimfaas_store::state::queue::request::{LogPosition, Policy, RETRIES_MAX};
 use slimfaas_store::{Store, StoreError};
 
-/// For a majority to have a request on its disks. Longer than an election.
+/// Maximum wait for a majority to store a request. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always has room for fewer, so
-/// that a revoked upload leaves room for another one.
+/// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always has room for fewer,
+/// so that a revoked upload leaves room for another one.
 const UPLOAD_MEMORY_BYTES: u64 = 1 << 20;
 const UPLOADS_IN_MEMORY: u64 = 48;
 
@@ -44,7 +44,7 @@ struct IntakeShared {
     bodies: Bodies,
     limits: QueueQuota,
     stats: Arc<AsyncStats>,
-    /// The limit of one body.
+    /// Maximum size of one body in bytes.
     body_bytes: u64,
     /// Received bytes of bodies that are not stored yet.
     uploading: Arc<BodyBudget>,
@@ -56,7 +56,7 @@ struct IntakeShared {
 }
 
 impl QueueIntake {
-    /// `body_bytes`: the limit of one body. `memory_bytes`: the limit of all buffers of uploads.
+    /// Creates the intake. `body_bytes` limits one body, and `memory_bytes` all upload buffers.
     pub(crate) fn new(
         store: Store,
         bodies: Bodies,
@@ -96,9 +96,9 @@ impl IntakeShared {
         RequestId::new(clock::unix_millis(), entropy)
     }
 
-    /// `written`: the part of the bytes that is already on the disk.
+    /// Checks that a body of `bytes` can be admitted, of which `written` are already on the disk.
     fn has_room(&self, function: &FunctionId, bytes: u64, written: u64) -> Result<(), Rejection> {
-        if self.store.takes_calls().is_err() {
+        if self.store.check_accepting().is_err() {
             return Err(Rejection::GatewayUnreached);
         }
         if !self.bodies.has_room(bytes.saturating_sub(written)) {
@@ -106,14 +106,14 @@ impl IntakeShared {
         }
         let queue = self.store.queue(function).map_or_else(FunctionUsage::default, |queue| FunctionUsage {
             pending: queue.pending(),
-            elements: queue.pending() + queue.dead,
+            requests: queue.pending() + queue.dead,
             bytes: queue.bytes + queue.dead_bytes,
         });
         let full = limit_reached(&self.limits, self.store.totals(), queue, bytes);
         full.map_or(Ok(()), |limit| Err(Rejection::QueueFull { limit: limit.as_str() }))
     }
 
-    /// Limits uploads to the space that stored elements do not need.
+    /// Limits uploads to the space that queued requests do not need.
     fn limit_uploads(&self) {
         let (_, stored) = self.store.totals();
         self.uploading.set_limit(self.limits.total_bytes.saturating_sub(stored));
@@ -127,7 +127,7 @@ impl IntakeShared {
             function: request.function.id.clone(),
             policy: policy(&request.function.spec.async_calls),
             request: request.head.with_body(&body),
-            place: RequestLocation::default(),
+            position: LogPosition::default(),
             body_file: file,
         };
         let began = clock::now();
@@ -149,15 +149,15 @@ impl IntakeShared {
         Err(NotStored { rejection, is_certain: true })
     }
 
-    /// The function of an element never changes, so the check still holds when the command is applied.
-    async fn call_back(&self, function: &FunctionId, element: RequestId, succeeded: bool) -> Result<(), StoreError> {
+    /// Stores a callback if the request belongs to `function`. That never changes, so the check still holds on apply.
+    async fn call_back(&self, function: &FunctionId, id: RequestId, succeeded: bool) -> Result<(), StoreError> {
         self.store.catch_up(STORE_TIMEOUT).await?;
         let store = self.store.clone();
-        let found = tokio::task::spawn_blocking(move || store.element(element)).await;
+        let found = tokio::task::spawn_blocking(move || store.queued_request(id)).await;
         // The task is only cancelled when the process ends.
         let found = found.map_err(|_cancelled| StoreError::Stopped)??;
         if found.is_some_and(|found| found.function == *function) {
-            self.store.propose(Command::Callback { element, succeeded }, STORE_TIMEOUT).await?;
+            self.store.propose(Command::Callback { id, succeeded }, STORE_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -185,25 +185,25 @@ impl Intake for QueueIntake {
         mut buffer: Buffer,
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
         Box::pin(async move {
-            let inbox = &self.0;
-            buffer.reserve(UPLOAD_MEMORY_BYTES.max(inbox.memory_bytes / UPLOADS_IN_MEMORY)).await?;
-            inbox.limit_uploads();
-            let grant = buffer.share_of(&inbox.uploading, UPLOAD_STEP_BYTES).map_err(exhausted)?;
-            let id = inbox.next_id();
-            let upload = inbox.bodies.upload(id, declared).await.map_err(rejection)?;
-            let inbox = Arc::clone(inbox);
+            let intake = &self.0;
+            buffer.reserve(UPLOAD_MEMORY_BYTES.max(intake.memory_bytes / UPLOADS_IN_MEMORY)).await?;
+            intake.limit_uploads();
+            let grant = buffer.share_of(&intake.uploading, UPLOAD_STEP_BYTES).map_err(exhausted)?;
+            let id = intake.next_id();
+            let upload = intake.bodies.upload(id, declared).await.map_err(rejection)?;
+            let intake = Arc::clone(intake);
             let upload: Box<dyn BodyUpload> =
-                Box::new(Uploading { inbox, id, function, written: 0, upload, grant, _buffer: buffer });
+                Box::new(Uploading { intake, id, function, written: 0, upload, grant, _buffer: buffer });
             Ok(upload)
         })
     }
 
-    fn called_back<'a>(&'a self, function: &'a FunctionId, element: &'a str, succeeded: bool) -> IntakeFuture<'a, ()> {
+    fn called_back<'a>(&'a self, function: &'a FunctionId, id: &'a str, succeeded: bool) -> IntakeFuture<'a, ()> {
         Box::pin(async move {
-            // An invalid id belongs to no element.
-            let Some(element) = RequestId::parse(element) else { return Ok(()) };
-            self.0.call_back(function, element, succeeded).await.map_err(|error| {
-                tracing::warn!(%error, %element, "failed to store a callback");
+            // An invalid id belongs to no request.
+            let Some(id) = RequestId::parse(id) else { return Ok(()) };
+            self.0.call_back(function, id, succeeded).await.map_err(|error| {
+                tracing::warn!(%error, request = %id, "failed to store a callback");
                 Rejection::QueueUnavailable
             })
         })
@@ -221,12 +221,12 @@ fn policy(calls: &CallPolicy) -> Policy {
 
 struct NotStored {
     rejection: Rejection,
-    /// Whether the log certainly does not have the request.
+    /// True if the log certainly does not have the request.
     is_certain: bool,
 }
 
 struct Uploading {
-    inbox: Arc<IntakeShared>,
+    intake: Arc<IntakeShared>,
     id: RequestId,
     function: FunctionId,
     written: u64,
@@ -242,8 +242,8 @@ impl BodyUpload for Uploading {
             self.written += data.len() as u64;
             if let Some(more) = self.written.checked_sub(self.grant.amount()).filter(|more| *more > 0) {
                 // Other requests may have been stored meanwhile.
-                self.inbox.has_room(&self.function, self.written, self.written)?;
-                self.inbox.limit_uploads();
+                self.intake.has_room(&self.function, self.written, self.written)?;
+                self.intake.limit_uploads();
                 self.grant.grow(more.max(UPLOAD_STEP_BYTES)).map_err(exhausted)?;
             }
             self.upload.write(data).await.map_err(rejection)
@@ -252,16 +252,16 @@ impl BodyUpload for Uploading {
 
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, String> {
         Box::pin(async move {
-            let Self { inbox, id, upload, grant, _buffer, .. } = *self;
+            let Self { intake, id, upload, grant, _buffer, .. } = *self;
             grant.holding().hand_on();
             let stored: StoredBody = upload.finish().await.map_err(rejection)?;
-            match inbox.propose(id, request, Some(stored.file)).await {
+            match intake.propose(id, request, Some(stored.file)).await {
                 Ok(id) => {
                     stored.keep();
                     Ok(id)
                 }
                 Err(NotStored { rejection, is_certain }) => {
-                    // If the outcome is unknown, an element may name the body.
+                    // If the outcome is unknown, a request may name the body.
                     if is_certain {
                         stored.discard();
                     }
@@ -272,26 +272,26 @@ impl BodyUpload for Uploading {
     }
 }
 
-/// The stored elements of a function.
+/// The queued requests of a function.
 #[derive(Clone, Copy, Debug, Default)]
 struct FunctionUsage {
-    /// Elements that are not dead.
+    /// Requests that are not dead.
     pending: u64,
-    /// All elements, and their bytes.
-    elements: u64,
+    /// All requests, and their bytes.
+    requests: u64,
     bytes: u64,
 }
 
-/// The limit that another request with a body of this size would exceed. `total`: elements and bytes of all functions.
+/// The limit that another request with a body of this size would exceed. `total`: requests and bytes of all functions.
 fn limit_reached(limits: &QueueQuota, total: (u64, u64), own: FunctionUsage, bytes: u64) -> Option<Limit> {
     // A request without a body needs room for its head.
     let bytes = own.bytes.saturating_add(bytes.max(1));
-    let free = (limits.total_elements.saturating_sub(total.0), limits.total_bytes.saturating_sub(total.1));
+    let free = (limits.total_requests.saturating_sub(total.0), limits.total_bytes.saturating_sub(total.1));
     // A function never uses more than it leaves free, so flooded functions cannot take the room of others.
     [
-        (own.pending >= limits.function_elements, Limit::FunctionElements),
+        (own.pending >= limits.function_requests, Limit::FunctionRequests),
         (bytes > limits.function_bytes, Limit::FunctionBytes),
-        (own.elements >= free.0, Limit::TotalElements),
+        (own.requests >= free.0, Limit::TotalRequests),
         (bytes > free.1, Limit::TotalBytes),
     ]
     .into_iter()
@@ -328,29 +328,29 @@ mod tests {
     #[test]
     fn a_function_uses_no_more_than_it_leaves_free() {
         let limits = QueueQuota {
-            function_elements: 30,
+            function_requests: 30,
             function_bytes: 300,
-            total_elements: 100,
+            total_requests: 100,
             total_bytes: 1000,
             ..QueueQuota::default()
         };
         #[track_caller]
         fn check(limits: &QueueQuota, total: (u64, u64), own: (u64, u64, u64), bytes: u64, expected: Option<Limit>) {
-            let own = FunctionUsage { pending: own.0, elements: own.1, bytes: own.2 };
+            let own = FunctionUsage { pending: own.0, requests: own.1, bytes: own.2 };
             assert_eq!(limit_reached(limits, total, own, bytes), expected, "{total:?} {own:?} {bytes}");
         }
         check(&limits, (0, 0), (0, 0, 0), 300, None);
         check(&limits, (0, 0), (0, 0, 0), 301, Some(Limit::FunctionBytes));
         check(&limits, (29, 29), (29, 29, 29), 1, None);
-        check(&limits, (30, 30), (30, 30, 30), 1, Some(Limit::FunctionElements));
+        check(&limits, (30, 30), (30, 30, 30), 1, Some(Limit::FunctionRequests));
         // With three functions at their limits, the fourth gets the rest, and a fifth still has room.
         check(&limits, (90, 900), (0, 0, 0), 100, None);
         check(&limits, (90, 900), (0, 0, 0), 101, Some(Limit::TotalBytes));
-        check(&limits, (95, 950), (5, 5, 50), 1, Some(Limit::TotalElements));
+        check(&limits, (95, 950), (5, 5, 50), 1, Some(Limit::TotalRequests));
         check(&limits, (50, 950), (5, 5, 50), 1, Some(Limit::TotalBytes));
         check(&limits, (95, 950), (0, 0, 0), 50, None);
         // Dead letters count.
         check(&limits, (20, 290), (0, 20, 290), 11, Some(Limit::FunctionBytes));
-        check(&limits, (100, 0), (0, 0, 0), 0, Some(Limit::TotalElements));
+        check(&limits, (100, 0), (0, 0, 0), 0, Some(Limit::TotalRequests));
     }
 }

@@ -1,5 +1,5 @@
-//! Makes the waiting calls of removed functions dead letters, which have an age limit. Otherwise they would use the
-//! space of other functions for ever.
+//! Turns the queued requests of removed functions into dead letters, which have an age limit. Otherwise they would use
+//! the space of other functions forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::Table;
 
-/// A function that is deployed again within this time gets its calls. Runs of removed jobs are kept as long.
+/// Grace period in which a redeployed function still gets its requests. Runs of removed jobs are kept as long.
 const EXPIRE_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Calls that one command changes, so that no log entry takes long to apply.
+/// Maximum number of requests that one command changes, so that no log entry takes long to apply.
 const BATCH: u32 = 1000;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,14 +38,14 @@ pub(crate) async fn run(store: Store, table: Arc<Table>) {
     }
 }
 
-/// Functions that have calls and do not exist.
+/// Returns the functions that have queued requests but do not exist.
 fn removed(store: &Store, table: &Table) -> BTreeSet<FunctionId> {
     let view = table.view();
     let queues = store.queues().into_iter().filter(|queue| queue.pending() > 0);
     queues.map(|queue| queue.id).filter(|id| view.function(id).is_none()).collect()
 }
 
-/// Those of `removed` that were passed in every call for at least [`EXPIRE_AFTER`].
+/// Returns the `removed` functions that were passed in every call for at least [`EXPIRE_AFTER`].
 fn expired(since: &mut BTreeMap<FunctionId, Instant>, removed: BTreeSet<FunctionId>, now: Instant) -> Vec<FunctionId> {
     since.retain(|id, _| removed.contains(id));
     let is_expired =
@@ -56,9 +56,11 @@ fn expired(since: &mut BTreeMap<FunctionId, Instant>, removed: BTreeSet<Function
 async fn expire(store: &Store, function: &FunctionId) {
     match expire_all(store, function).await {
         Ok(calls) => {
-            tracing::warn!(%function, calls, "function removed a day ago; its waiting calls are dead letters now")
+            tracing::warn!(%function, calls, "function removed a day ago; its queued requests are dead letters now")
         }
-        Err(error) => tracing::warn!(%function, %error, "failed to expire the calls of a removed function; will retry"),
+        Err(error) => {
+            tracing::warn!(%function, %error, "failed to expire the queued requests of a removed function; will retry")
+        }
     }
 }
 

@@ -8,17 +8,17 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, QueuedBody, StoredRequest};
-use slimfaas_model::spec::ParallelLimits;
+use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
+use slimfaas_model::spec::ConcurrencyLimits;
 use slimfaas_model::stats::AsyncStats;
 use slimfaas_proxy::deliver::{Content, Delivered, Delivery};
-use slimfaas_proxy::enqueue::{ELEMENT_ID, TRY_NUMBER};
+use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::state::queue::command::Command;
-use slimfaas_store::state::queue::element::AttemptEnd;
 use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::{AssignedRequest, Effect, Effects, Store, StoreError};
 use slimfaas_table::Table;
 use slimfaas_table::view::Function;
@@ -26,34 +26,34 @@ use slimfaas_table::wake::Wake;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-/// For one proposal, which is repeated until its outcome is known.
+/// Timeout of one proposal, which is retried until its outcome is known.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For reporting the last attempts at shutdown. When all nodes stop, the last ones have no majority to report to.
+/// Maximum wait at shutdown to report the last attempts. When all nodes stop, the last ones have no majority.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Before a proposal is repeated.
+/// Delay before a proposal is retried.
 const PROPOSE_RETRY: Duration = Duration::from_millis(100);
 
-/// Before an element is returned to the queue: the view of this node may be a moment behind that of the leader.
+/// Delay before an unsent request is returned to the queue: this node's view may lag behind the leader's.
 const RETURN_AFTER: Duration = Duration::from_millis(50);
 
-/// Verifying or fetching a body does not count towards the function's timeout, up to this. Shorter than what the log
-/// grants an attempt beyond its timeout.
+/// Time for verifying or fetching a body that does not count towards the function's timeout. Shorter than the grace
+/// period of an attempt's lease.
 const PREPARE_FREE: Duration = Duration::from_secs(10);
 
-/// Before an element whose body is unavailable is returned to the queue: other nodes may be restarting.
+/// Delay before a request whose body is unavailable is returned to the queue: other nodes may be restarting.
 const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Least time between two updates of what functions need; a busy log changes thousands of times a second.
+/// Minimum time between two updates of the functions' demand; a busy log changes thousands of times a second.
 const UPDATE_SPACING: Duration = Duration::from_millis(2);
 
-/// Parallel asynchronous calls of a function by default (reference §2.2).
-const PARALLEL_DEFAULT: u32 = 10;
+/// Default concurrency limit for a function's asynchronous requests, as in SlimFaas (.NET).
+const CONCURRENCY_DEFAULT: u32 = 10;
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
-/// Runs on the control runtime; the calls themselves are made on the cores.
+/// Delivers assigned requests. Runs on the control runtime; the calls themselves are made on the cores.
 pub struct QueueWorker {
     store: Store,
     bodies: Bodies,
@@ -69,13 +69,13 @@ pub struct QueueWorker {
     /// Functions whose proposal has ended, whether or not it was applied.
     unsettled: BTreeSet<FunctionId>,
     proposals: JoinSet<()>,
-    /// Of the last change of the table that was followed.
+    /// Table generation at the last update.
     generation: u64,
     leads: bool,
 }
 
 impl QueueWorker {
-    /// `cores` make the deliveries, in turns.
+    /// Creates a worker that distributes deliveries over `cores` round-robin.
     pub fn new(
         store: Store,
         bodies: Bodies,
@@ -145,7 +145,7 @@ impl QueueWorker {
         let reported = async { while self.attempts.join_next().await.is_some() {} };
         if tokio::time::timeout(REPORT_TIMEOUT, reported).await.is_err() {
             tracing::warn!(
-                "no majority of gateways left to store the outcome of the last calls; they will be delivered again"
+                "no majority of gateways left to store the outcome of the last attempts; they will be delivered again"
             );
         }
     }
@@ -153,24 +153,24 @@ impl QueueWorker {
     fn act(&mut self, effect: Effect) {
         match effect {
             Effect::Deliver(delivery) => self.deliver(delivery),
-            Effect::Revoke { element, attempt } => {
-                if let Some(attempt) = self.running.remove(&(element, attempt)) {
+            Effect::Revoke { id, attempt } => {
+                if let Some(attempt) = self.running.remove(&(id, attempt)) {
                     attempt.abort();
                 }
             }
             Effect::RevokeAll => {
                 std::mem::take(&mut self.running).values().for_each(AbortHandle::abort);
             }
-            Effect::ReleaseBody { element, .. } => self.bodies.release(element),
+            Effect::ReleaseBody { id, .. } => self.bodies.release(id),
         }
     }
 
     fn deliver(&mut self, AssignedRequest { assignment, request }: AssignedRequest) {
-        let (element, attempt) = (assignment.element, assignment.attempt);
+        let (id, attempt) = (assignment.id, assignment.attempt);
         self.next_core = (self.next_core + 1) % self.cores.len().max(1);
         let core = self.cores.get(self.next_core);
         let timeout = Duration::from_millis(assignment.timeout_ms);
-        let call = StoredRequest::decode(request).ok().and_then(|stored| head_and_body(stored, &assignment));
+        let call = RequestPayload::decode(request).ok().and_then(|stored| head_and_body(stored, &assignment));
         if assignment.try_number == 1 {
             let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
             self.stats.waited.record(Duration::from_millis(waited));
@@ -183,31 +183,31 @@ impl QueueWorker {
                 let reported = send(core, function, head, Content::Whole(body), timeout);
                 self.attempts.spawn(async move {
                     let end = ended(&stats, reported).await;
-                    conclude(&store, element, attempt, end).await
+                    conclude(&store, id, attempt, end).await
                 })
             }
             Some((head, QueuedBody::File(file))) => {
                 let (core, bodies) = (core.cloned(), self.bodies.clone());
                 self.attempts.spawn(async move {
-                    let end = match open(&bodies, element, file, timeout).await {
+                    let end = match open(&bodies, id, file, timeout).await {
                         Ok((content, timeout)) => {
                             ended(&stats, send(core.as_ref(), function, head, content, timeout)).await
                         }
                         Err(end) => end,
                     };
-                    conclude(&store, element, attempt, end).await
+                    conclude(&store, id, attempt, end).await
                 })
             }
             // No retry could help.
             None => self.attempts.spawn(async move {
                 let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-                conclude(&store, element, attempt, end).await
+                conclude(&store, id, attempt, end).await
             }),
         };
-        self.running.insert((element, attempt), task);
+        self.running.insert((id, attempt), task);
     }
 
-    /// Has the log assign nothing more to this process.
+    /// Proposes that no more requests are assigned to this process.
     fn leave(&mut self) {
         let (store, me) = (self.store.clone(), self.store.me());
         self.proposals.spawn(async move { propose(&store, Command::PeerDraining(me)).await });
@@ -289,25 +289,25 @@ fn send(
 /// The body of an attempt, and what is left of its time.
 async fn open(
     bodies: &Bodies,
-    element: RequestId,
+    id: RequestId,
     file: BodyFile,
     timeout: Duration,
 ) -> Result<(Content, Duration), AttemptEnd> {
     let began = clock::now();
-    let failure = match tokio::time::timeout(timeout, bodies.open_file(element, file)).await {
+    let failure = match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
         Ok(Ok(opened)) => {
             // The log waits for an attempt a little longer than its timeout, which leaves the function its full time.
             let late = clock::now().saturating_duration_since(began).saturating_sub(PREPARE_FREE);
             return Ok((Content::File { file: opened, bytes: file.bytes }, timeout.saturating_sub(late)));
         }
         Ok(Err(Missing::Nowhere)) => {
-            tracing::error!(%element, "request body lost: no gateway has it; the request failed");
+            tracing::error!(request = %id, "request body lost: no gateway has it; the request failed");
             return Err(AttemptEnd::Failed(Missing::Nowhere.to_string()));
         }
         Ok(Err(failure)) => failure.to_string(),
         Err(_elapsed) => "timed out while fetching it".to_owned(),
     };
-    tracing::warn!(%element, %failure, "request body unavailable; delivery will be retried");
+    tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
     tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
     Err(AttemptEnd::Returned)
 }
@@ -327,9 +327,9 @@ async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> At
     }
 }
 
-async fn conclude(store: &Store, element: RequestId, attempt: u32, end: AttemptEnd) -> (RequestId, u32) {
-    propose(store, Command::Complete { element, attempt, end }).await;
-    (element, attempt)
+async fn conclude(store: &Store, id: RequestId, attempt: u32, end: AttemptEnd) -> (RequestId, u32) {
+    propose(store, Command::Complete { id, attempt, end }).await;
+    (id, attempt)
 }
 
 async fn signaled(watch: &mut Option<drain::Watch>) {
@@ -351,11 +351,11 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
     without_status.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Asynchronous calls of a function that may run at once (reference §4.3).
+/// Returns the concurrency limit for a function's asynchronous requests.
 fn slots(function: &Function) -> u32 {
-    let ParallelLimits { per_function, per_pod } = function.spec.parallel;
-    let by_pods = function.replicas_ready().saturating_mul(per_pod.unwrap_or(PARALLEL_DEFAULT));
-    per_function.unwrap_or(PARALLEL_DEFAULT).min(by_pods)
+    let ConcurrencyLimits { per_function, per_pod } = function.spec.concurrency;
+    let by_pods = function.replicas_ready().saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
+    per_function.unwrap_or(CONCURRENCY_DEFAULT).min(by_pods)
 }
 
 /// Repeats the proposal until it is stored or the store has stopped.
@@ -373,7 +373,7 @@ async fn propose(store: &Store, command: Command) {
     }
 }
 
-/// For proposals that [`QueueWorker::update`] makes again if needed.
+/// Proposes without retrying; [`QueueWorker::update`] proposes again if needed.
 async fn propose_once(store: &Store, command: Command) {
     if let Err(error) = store.propose(command, PROPOSE_TIMEOUT).await {
         tracing::debug!(%error, "failed to propose slots; will retry");
@@ -383,7 +383,7 @@ async fn propose_once(store: &Store, command: Command) {
 
 /// The request as it is sent; `None` if the stored one is not valid.
 fn head_and_body(
-    stored: StoredRequest,
+    stored: RequestPayload,
     assignment: &slimfaas_store::state::queue::command::Assignment,
 ) -> Option<(request::Parts, QueuedBody)> {
     let mut request = Request::builder().method(stored.method.as_str()).uri(stored.path_and_query).body(()).ok()?;
@@ -392,7 +392,7 @@ fn head_and_body(
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         headers.append(HeaderName::try_from(name).ok()?, value);
     }
-    headers.insert(ELEMENT_ID, HeaderValue::try_from(assignment.element.to_string()).ok()?);
+    headers.insert(ELEMENT_ID, HeaderValue::try_from(assignment.id.to_string()).ok()?);
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
     headers.insert(LAST_TRY, HeaderValue::from_static(if assignment.is_last_try { "true" } else { "false" }));
     Some((request.into_parts().0, stored.body))

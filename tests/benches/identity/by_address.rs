@@ -18,20 +18,20 @@ use slimfaas_table::{CallerIndex, Table};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::process::Scratch;
 
-use super::middle;
+use super::median;
 
-/// This program's argument for measuring this and nothing else.
+/// Command-line argument that selects only this measurement.
 pub(crate) const ARGUMENT: &str = "by-address";
 
 const NAMESPACE: &str = "shop";
 const PODS_PER_DEPLOYMENT: u32 = 10;
 const PODS: [u32; 3] = [100, 1_000, 10_000];
 const ROUNDS: usize = 40;
-const QUESTIONS: u32 = 20_000;
+const LOOKUPS: u32 = 20_000;
 
-/// In separate processes, since a client finds its API server through the environment.
+/// Measures each cluster size in a separate process, since a client finds its API server through the environment.
 pub(crate) fn report() -> Result<()> {
-    println!("\nwithout an agent, who has the address: {ROUNDS} rounds of {QUESTIONS} questions; medians of rounds\n");
+    println!("\nlookup by address, without an agent: {ROUNDS} rounds of {LOOKUPS} lookups; medians of rounds\n");
     println!("| pods | address of a pod | unknown address |");
     println!("|---|---|---|");
     for pods in PODS {
@@ -105,20 +105,20 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             known.push(round(&cluster, pods, 0).await);
             unknown.push(round(&cluster, pods, pods).await);
         }
-        println!("| {pods} | {:.0} ns | {:.0} ns |", middle(&known), middle(&unknown));
+        println!("| {pods} | {:.0} ns | {:.0} ns |", median(&known), median(&unknown));
         Ok(())
     })
 }
 
-/// Nanoseconds for one question, of addresses all over `pods` ones from `first` on.
+/// Returns the mean time of a lookup in nanoseconds, over `pods` addresses starting at `first`.
 async fn round(cluster: &KubeCluster, pods: u32, first: u32) -> f64 {
-    // A prime, so that each comes as often, and none near the one before it.
+    // A prime stride visits all addresses equally often, without locality.
     const STRIDE: u32 = 7_919;
     let start = Instant::now();
-    for number in 0..QUESTIONS {
+    for number in 0..LOOKUPS {
         std::hint::black_box(ask(cluster, address(first + number * STRIDE % pods)).await);
     }
-    start.elapsed().as_nanos() as f64 / f64::from(QUESTIONS)
+    start.elapsed().as_nanos() as f64 / f64::from(LOOKUPS)
 }
 
 async fn ask(cluster: &KubeCluster, ip: IpAddr) -> Caller {

@@ -1,6 +1,4 @@
-//! What an authenticated peer sends: any bytes are read as frames or refused.
+//! The libFuzzer entry point of [`slimfaas_fuzz::peer_frames`].
 #![no_main]
 
-use libfuzzer_sys::fuzz_target;
-
-fuzz_target!(|bytes: &[u8]| slimfaas_peer::read_frames(bytes));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| _ = slimfaas_fuzz::peer_frames::check(input));

@@ -1,125 +1,60 @@
-//! hyper over a connection in memory, to compare what it understands with the gateway's own parsers.
+//! Properties of the gateway's parsers that must hold for any input.
+//!
+//! Each module has a function `check`, which panics if its property is violated and returns `None` if the parser
+//! rejects the input. The tests below replay `corpus/` and a fixed series of mutations of it. `cargo xtask test --soak`
+//! runs the same checks under libFuzzer; add every input that it finds to the corpus.
 
-use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
-use std::future::{Future, poll_fn};
-use std::io;
-use std::pin::{Pin, pin};
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+pub mod annotations;
+pub mod log_records;
+mod oracle;
+pub mod paths;
+pub mod peer_frames;
+pub mod requests;
+pub mod responses;
+pub mod triggers;
 
-use bytes::{Bytes, BytesMut};
-use http::{Method, Request, Response, request, response};
-use http_body_util::{BodyExt as _, Empty};
-use hyper::body::Incoming;
-use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper::service::service_fn;
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
 
-/// Polls of a future: more than any of these exchanges needs.
-const POLLS: usize = 16;
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
 
-/// The other side has sent `input`, and takes everything.
-struct Memory {
-    input: Bytes,
-    /// The other side closes the connection after its input.
-    closes: bool,
-    /// Nothing is read before something was written.
-    awaits_request: Rc<Cell<bool>>,
-}
+    const MUTATIONS: usize = 4_000;
 
-impl Read for Memory {
-    fn poll_read(mut self: Pin<&mut Self>, _cx: &mut Context<'_>, mut buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        if self.awaits_request.get() || self.input.is_empty() && !self.closes {
-            return Poll::Pending;
-        }
-        let length = buffer.remaining().min(self.input.len());
-        buffer.put_slice(&self.input.split_to(length));
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl Write for Memory {
-    fn poll_write(self: Pin<&mut Self>, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.awaits_request.set(false);
-        Poll::Ready(Ok(bytes.len()))
+    fn replay(target: &str, check: fn(&[u8]) -> Option<()>) {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
+        let files = std::fs::read_dir(dir).unwrap();
+        let mut corpus: Vec<Vec<u8>> = files.map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect();
+        corpus.sort();
+        let mut rng = StdRng::seed_from_u64(0);
+        let inputs = corpus.iter().cloned().chain((0..MUTATIONS).map(|_| mutate(&corpus, &mut rng)));
+        let accepted = inputs.filter_map(|input| {
+            std::panic::catch_unwind(|| check(&input)).unwrap_or_else(|_| panic!("input: {}", input.escape_ascii()))
+        });
+        assert!(accepted.count() > MUTATIONS / 100, "too few inputs reach the assertions: update the corpus");
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
-fn run(future: impl Future<Output = ()>) {
-    let (mut future, mut cx) = (pin!(future), Context::from_waker(Waker::noop()));
-    for _ in 0..POLLS {
-        if future.as_mut().poll(&mut cx).is_ready() {
-            return;
-        }
-    }
-}
-
-/// The first request of a client that has sent `input`, with what has arrived of its body.
-pub fn request(input: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
-    let seen = Rc::new(RefCell::new(None::<(request::Parts, Vec<u8>)>));
-    let service = service_fn(|request: Request<Incoming>| {
-        let seen = Rc::clone(&seen);
-        async move {
-            let (head, mut body) = request.into_parts();
-            if seen.borrow().is_none() {
-                *seen.borrow_mut() = Some((head, Vec::new()));
-                while let Some(Ok(frame)) = body.frame().await {
-                    if let (Some(data), Some((_, read))) = (frame.data_ref(), &mut *seen.borrow_mut()) {
-                        read.extend_from_slice(data);
-                    }
-                }
-            }
-            Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
-        }
-    });
-    let memory = Memory { input: Bytes::copy_from_slice(input), closes: false, awaits_request: Rc::default() };
-    run(async { _ = hyper::server::conn::http1::Builder::new().serve_connection(memory, service).await });
-    seen.take()
-}
-
-/// The response to a request, from a server that has sent `input` and closed the connection, if it is complete.
-pub fn response(method: &Method, input: &[u8]) -> Option<(response::Parts, Vec<u8>)> {
-    let awaits_request = Rc::new(Cell::new(true));
-    let memory = Memory { input: Bytes::copy_from_slice(input), closes: true, awaits_request };
-    let mut seen = None;
-    run(async {
-        let Ok((mut sender, connection)) = hyper::client::conn::http1::handshake(memory).await else { return };
-        let request = Request::builder().method(method).uri("/").header("host", "h").body(Empty::<Bytes>::new());
-        let exchange = async {
-            let response = sender.send_request(request.expect("a valid request")).await.ok()?;
-            let (head, mut body) = response.into_parts();
-            let mut read = BytesMut::new();
-            while let Some(frame) = body.frame().await {
-                if let Some(data) = frame.ok()?.data_ref() {
-                    read.extend_from_slice(data);
-                }
-            }
-            Some((head, read.to_vec()))
+    /// Returns an input of the corpus in which a few bytes are replaced by a random byte or a part of another input.
+    fn mutate(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
+        let mut pick = |longest: usize| {
+            let input = &corpus[rng.gen_range(0..corpus.len())];
+            let start = rng.gen_range(0..=input.len());
+            (input, start, input.len().min(start + rng.gen_range(0..=longest)))
         };
-        let (mut exchange, mut connection) = (pin!(exchange), pin!(connection));
-        seen = poll_fn(|cx| {
-            _ = connection.as_mut().poll(cx);
-            exchange.as_mut().poll(cx)
-        })
-        .await;
-    });
-    seen
-}
+        let ((input, start, end), (other, from, to)) = (pick(3), pick(32));
+        let byte = [rng.gen_range(0..=u8::MAX)];
+        [&input[..start], if rng.gen_bool(0.5) { &byte } else { &other[from..to] }, &input[end..]].concat()
+    }
 
-/// The headers of a head, in the order of their names.
-pub fn headers(head: &[u8]) -> Vec<(String, Vec<u8>)> {
-    let mut parsed = [httparse::EMPTY_HEADER; 256];
-    let start = head.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    let (_, headers) = httparse::parse_headers(&head[start..], &mut parsed).expect("valid headers").unwrap();
-    let mut headers: Vec<_> = headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect();
-    headers.sort_by(|a, b| a.0.cmp(&b.0));
-    headers
+    macro_rules! replay {
+        ($($target:ident),*) => {$(
+            #[test]
+            fn $target() {
+                replay(stringify!($target), super::$target::check);
+            }
+        )*};
+    }
+
+    replay!(annotations, log_records, paths, peer_frames, requests, responses, triggers);
 }

@@ -1,16 +1,15 @@
-//! Which faults are injected, and when. Each seed selects some kinds and their rate: with all of them at once, few runs
-//! would get deep into any of them.
+//! Fault injection. Each seed selects some kinds of faults and their rate: with all of them at once, few runs would
+//! explore any of them in depth.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::disk::Crash;
-use crate::network::Weather;
-use crate::run::Scenario;
+use crate::network::NetworkConditions;
 use crate::workload::FUNCTIONS;
 use crate::world::{Action, World, name_of};
 
-/// After this time without a fault, every node is a voter with the whole log.
+/// Milliseconds without a fault after which every node is a voter with the whole log.
 const SETTLED_MS: u64 = 1500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -22,7 +21,7 @@ pub enum Fault {
     Pause,
     Partition,
     OneWay,
-    BadWeather,
+    FlakyNetwork,
     SlowDisk,
     WallClock,
     Resize,
@@ -40,7 +39,7 @@ impl Fault {
         Self::Pause,
         Self::Partition,
         Self::OneWay,
-        Self::BadWeather,
+        Self::FlakyNetwork,
         Self::SlowDisk,
         Self::WallClock,
         Self::Resize,
@@ -50,15 +49,23 @@ impl Fault {
     ];
 }
 
+/// A cluster size and faults that replace those which the seed selects.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    pub size: usize,
+    pub kinds: Vec<Fault>,
+    pub every_ms: u64,
+}
+
 /// The faults that a seed selects.
 pub struct Faults {
     kinds: Vec<Fault>,
-    /// On average.
+    /// Mean interval between faults, in milliseconds.
     every_ms: u64,
     settled: Option<Settled>,
 }
 
-/// Since when all nodes vote, and the last entry at that time.
+/// The time since which all nodes vote, and the last log index at that time.
 struct Settled {
     since: u64,
     last_log: u64,
@@ -72,13 +79,13 @@ impl Faults {
         Self { kinds, every_ms, settled: None }
     }
 
-    /// Only these.
+    /// Selects the faults of `scenario`.
     pub fn of(world: &mut World, scenario: &Scenario) -> Self {
         world.size = scenario.size;
         Self { kinds: scenario.kinds.clone(), every_ms: scenario.every_ms, settled: None }
     }
 
-    /// Called once per millisecond.
+    /// Injects a fault at random; called once per millisecond.
     pub fn act(&mut self, world: &mut World) {
         self.look(world);
         if world.rng.within(0..=self.every_ms) == 0
@@ -89,19 +96,19 @@ impl Faults {
     }
 
     fn look(&mut self, world: &World) {
-        let nodes = world.places.values().filter_map(|place| place.node.as_ref());
+        let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
         let last_log = nodes.map(|node| node.store.role().borrow().last_log).max().unwrap_or(0);
         match &self.settled {
-            _ if !world.is_whole() => self.settled = None,
+            _ if !world.is_healthy() => self.settled = None,
             None => self.settled = Some(Settled { since: world.now_ms, last_log }),
             Some(_) => {}
         }
     }
 
-    /// Whether the loss of one more node leaves all acknowledged elements on a majority.
+    /// Returns whether all acknowledged requests would survive the loss of one more disk.
     fn is_settled(&self, world: &World) -> bool {
         let Some(settled) = self.settled.as_ref().filter(|_| !world.is_stopping_all()) else { return false };
-        let nodes = world.places.values().filter_map(|place| place.node.as_ref());
+        let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
         let has_all = |applied: u64| applied >= settled.last_log;
         settled.since + SETTLED_MS <= world.now_ms
             && nodes.into_iter().all(|node| has_all(node.store.role().borrow().last_applied))
@@ -121,18 +128,18 @@ impl Faults {
                 let lasts = world.rng.within(50..=5000);
                 world.fault(format!("{name} is stopped for {lasts} ms"));
                 let until = world.now_ms + lasts;
-                if let Some(place) = world.places.get_mut(&name) {
-                    place.paused_until = Some(until);
+                if let Some(pod) = world.pods.get_mut(&name) {
+                    pod.paused_until = Some(until);
                 }
             }
             Fault::Partition => partition(world, &running),
             Fault::OneWay => one_way(world, &running),
-            Fault::BadWeather => bad_weather(world),
+            Fault::FlakyNetwork => flaky_network(world),
             Fault::SlowDisk => {
                 let most = world.rng.weighted(&[(5, 20), (3, 200), (2, 1500)]);
                 world.fault(format!("the disk of {any} takes up to {most} ms"));
-                if let Some(place) = world.places.get(&any) {
-                    place.disk_pace.store(most, Ordering::Relaxed);
+                if let Some(pod) = world.pods.get(&any) {
+                    pod.disk_latency_ms.store(most, Ordering::Relaxed);
                 }
                 let lasts = world.rng.within(500..=5000);
                 world.at(lasts, Action::Heal);
@@ -142,8 +149,8 @@ impl Faults {
                 let skew =
                     i64::try_from(world.rng.within(0..=2 * most)).expect("hours") - i64::try_from(most).expect("hours");
                 world.fault(format!("the wall clock of {any} is {skew} ms off"));
-                if let Some(place) = world.places.get_mut(&any) {
-                    place.skew_ms = skew;
+                if let Some(pod) = world.pods.get_mut(&any) {
+                    pod.skew_ms = skew;
                 }
             }
             Fault::Resize => self.resize(world),
@@ -156,7 +163,7 @@ impl Faults {
             Fault::ApiServer => {
                 let lasts = world.rng.within(100..=5000);
                 world.fault(format!("the API server does not answer for {lasts} ms"));
-                world.runs.is_away_for(lasts);
+                world.runs.start_outage(lasts);
             }
         }
     }
@@ -167,8 +174,7 @@ impl Faults {
         come_back(world, name);
     }
 
-    /// Only if the cluster could have replaced the node: a minority of disks may be lost, the next one only after all
-    /// nodes have their data again.
+    /// Kills a node and wipes its disk, but only once all nodes have recovered from the previous loss.
     fn lose_disk(&mut self, world: &mut World, name: &Arc<str>) {
         if world.size < 3 || !self.is_settled(world) {
             return;
@@ -178,7 +184,7 @@ impl Faults {
         come_back(world, name);
     }
 
-    /// As for an update of the whole cluster, or when its machines are switched off.
+    /// Stops all nodes gracefully, as for an upgrade of the whole cluster.
     fn stop_all(&mut self, world: &mut World, loses_disk: &Arc<str>) {
         if world.size < 3 || !self.is_settled(world) {
             return;
@@ -188,7 +194,7 @@ impl Faults {
         world.stop_all(spread_ms, loses_disk);
     }
 
-    /// 1 → 3 → 5 → 3, downwards in steps of one, like a StatefulSet.
+    /// Resizes the cluster 1 → 3 → 5 → 3, downwards in steps of one, like a StatefulSet.
     fn resize(&mut self, world: &mut World) {
         if !self.is_settled(world) {
             return;
@@ -217,7 +223,7 @@ impl Faults {
 fn come_back(world: &mut World, name: &Arc<str>) {
     // Until then peers may have an old address of the node, or none. But while a node has no log, a node that is not
     // listed does not exist for it: new nodes would bootstrap a cluster of their own, which their rules allow.
-    let nodes = world.places.values().filter_map(|place| place.node.as_ref());
+    let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
     let all_have_logs = nodes.into_iter().all(|node| node.store.role().borrow().voters > 0);
     if all_have_logs && world.rng.chance(0.5) {
         world.unlist(name);
@@ -257,17 +263,17 @@ fn cut(world: &mut World, side: &[Arc<str>], running: &[Arc<str>], both_ways: bo
     world.at(lasts, Action::Heal);
 }
 
-fn bad_weather(world: &mut World) {
+fn flaky_network(world: &mut World) {
     let rng = world.rng.clone();
     let tail = rng.weighted(&[(2, 50), (2, 400), (1, 3000)]);
-    let weather = Weather {
+    let conditions = NetworkConditions {
         loss: rng.weighted(&[(2, 0.0), (2, 0.02), (1, 0.2)]),
         duplication: rng.weighted(&[(1, 0.0), (1, 0.05), (1, 0.3)]),
         delay_ms: (1, rng.weighted(&[(3, 3), (2, 20), (1, 120)])),
         tail_ms: (1, tail),
     };
-    world.network.weather = weather;
-    world.fault(format!("{weather:?}"));
+    world.network.conditions = conditions;
+    world.fault(format!("{conditions:?}"));
     let lasts = rng.within(500..=6000);
     world.at(lasts, Action::Heal);
 }

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery};
-use slimfaas_proxy::enqueue::ELEMENT_ID;
+use slimfaas_proxy::headers::ELEMENT_ID;
 use tokio::task::JoinSet;
 
 use crate::journal::{Event, Journal};
-use crate::node::body_of;
 use crate::rng::SharedRng;
+use crate::workload::body_of;
 
-/// Of all nodes.
+/// The behaviour of the functions, shared by all nodes.
 #[derive(Clone)]
 pub struct Functions {
     pub rng: SharedRng,
-    /// At the end: everything succeeds quickly.
-    pub are_well: Arc<AtomicBool>,
+    /// Faults have ended: every call succeeds quickly.
+    pub are_healthy: Arc<AtomicBool>,
 }
 
-/// One answer.
+/// The outcome of one call.
 #[derive(Clone, Copy)]
 enum Answer {
     Status(u16),
@@ -32,7 +32,7 @@ enum Answer {
 
 impl Functions {
     fn answer(&self) -> (Duration, Answer) {
-        if self.are_well.load(Ordering::Relaxed) {
+        if self.are_healthy.load(Ordering::Relaxed) {
             return (Duration::from_millis(self.rng.within(1..=20)), Answer::Status(200));
         }
         let took = self.rng.weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
@@ -61,11 +61,11 @@ pub async fn serve(mut deliveries: Deliveries, node: Arc<str>, journal: Journal,
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
     let Delivery { head, body, timeout, report, .. } = delivery;
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let element = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
+    let request_id = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
     let number: u64 = head.uri.path().trim_start_matches('/').parse().expect("the workload sets it");
     journal.note(Event::Called {
         node: Arc::clone(&node),
-        element,
+        request_id,
         try_number: header("slimfaas-try-number").parse().expect("the worker sets it"),
         is_last_try: header("slimfaas-last-try") == "true",
         body_is_right: matches!(body, Content::Whole(body) if body == body_of(number)),
@@ -88,8 +88,8 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
     };
     if delivered == Delivered::Status(202) && functions.rng.chance(0.8) {
         let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
-        journal.note(Event::CallsBack { element, after_ms, succeeded });
+        journal.note(Event::CallsBack { request_id, after_ms, succeeded });
     }
-    journal.note(Event::Answered { node, element, delivered: delivered.clone() });
+    journal.note(Event::Answered { node, request_id, delivered: delivered.clone() });
     let _abandoned = report.send(delivered).is_err();
 }

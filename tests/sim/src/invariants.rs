@@ -15,8 +15,8 @@ use std::sync::Arc;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_store::Role;
-use slimfaas_store::state::queue::element::{QueuedRequest, RequestPhase};
 use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::state::queue::request::{QueuedRequest, RequestPhase};
 use slimfaas_store::state::tables::{StateTable, TableReader};
 
 use crate::journal::Event;
@@ -46,7 +46,7 @@ pub struct Seen<'a> {
     pub applied: Option<Applied>,
 }
 
-/// What a node has applied.
+/// The entries that a node has applied, and the resulting state.
 pub struct Applied {
     pub index: u64,
     /// Newly applied entries that the node still has, by index.
@@ -55,17 +55,17 @@ pub struct Applied {
     /// before anything else is applied.
     pub settled: Vec<(u64, bytes::Bytes)>,
     /// The whole state, read only now and then because that is slow.
-    pub whole: Option<Whole>,
+    pub full_state: Option<FullState>,
 }
 
-pub struct Whole {
+pub struct FullState {
     pub sum: u32,
-    pub elements: BTreeMap<RequestId, QueuedRequest>,
+    pub requests: BTreeMap<RequestId, QueuedRequest>,
 }
 
-impl Whole {
-    pub fn dead(&self, element: RequestId) -> bool {
-        self.elements.get(&element).is_some_and(|element| matches!(element.phase, RequestPhase::Dead { .. }))
+impl FullState {
+    pub fn dead(&self, request_id: RequestId) -> bool {
+        self.requests.get(&request_id).is_some_and(|queued| matches!(queued.phase, RequestPhase::Dead { .. }))
     }
 }
 
@@ -82,10 +82,10 @@ pub struct Watch {
 }
 
 /// The whole state is read at multiples of this index, so that nodes can be compared.
-const WHOLE_EVERY: u64 = 5;
+const FULL_STATE_EVERY: u64 = 5;
 
 impl Watch {
-    /// A node has a new process.
+    /// Forgets the readings of a node whose process was replaced.
     pub fn forget(&mut self, node: &str) {
         self.seen.remove(node);
         self.budgets.forget(node);
@@ -121,8 +121,8 @@ impl Watch {
         for node in nodes {
             self.seen.remove(&node.name);
             let applied = self.applied(node, true)?;
-            let whole = applied.and_then(|applied| applied.whole);
-            lost::check(&node.name, &whole.unwrap_or(Whole { sum: 0, elements: BTreeMap::new() }), oracle)?;
+            let full_state = applied.and_then(|applied| applied.full_state);
+            lost::check(&node.name, &full_state.unwrap_or(FullState { sum: 0, requests: BTreeMap::new() }), oracle)?;
             let jobs = node.store.jobs().map_err(|error| unreadable(node, &error))?;
             self.runs.end(&node.name, &jobs, oracle)?;
         }
@@ -147,11 +147,11 @@ impl Watch {
             Ok(entries)
         };
         let (entries, settled) = (read(last, index)?, read(before, last)?);
-        let whole = match always || index.is_multiple_of(WHOLE_EVERY) {
-            true => Some(whole(&state).map_err(|error| unreadable(node, &error))?),
+        let full_state = match always || index.is_multiple_of(FULL_STATE_EVERY) {
+            true => Some(full_state(&state).map_err(|error| unreadable(node, &error))?),
             false => None,
         };
-        Ok(Some(Applied { index, entries, settled, whole }))
+        Ok(Some(Applied { index, entries, settled, full_state }))
     }
 }
 
@@ -159,12 +159,12 @@ fn unreadable(node: &Node, error: &dyn std::fmt::Display) -> Violation {
     Violation { invariant: "store", problem: format!("{}: {error}", node.name) }
 }
 
-fn whole(state: &impl TableReader) -> Result<Whole, String> {
-    let mut elements = BTreeMap::new();
-    for row in state.scan(StateTable::Elements, &[]) {
+fn full_state(state: &impl TableReader) -> Result<FullState, String> {
+    let mut requests = BTreeMap::new();
+    for row in state.scan(StateTable::QueuedRequests, &[]) {
         let (key, value) = row.map_err(|error| error.to_string())?;
         let id = <[u8; 16]>::try_from(&key[..]).map_err(|error| error.to_string())?;
-        elements.insert(RequestId(id), QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?);
+        requests.insert(RequestId(id), QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?);
     }
-    Ok(Whole { sum: logs::sum(state)?, elements })
+    Ok(FullState { sum: logs::sum(state)?, requests })
 }

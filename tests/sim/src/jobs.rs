@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_config::jobs::configured;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::spec::Dependency;
 use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
@@ -17,16 +17,14 @@ use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use tokio::sync::watch;
 
 use crate::journal::{Event, Journal};
+use crate::planted::Planted;
 use crate::rng::SharedRng;
-use crate::run::Planted;
-use crate::workload::id;
+use crate::workload::{JOB, id};
 
-pub const JOB: &str = "report";
-
-/// Of the job.
+/// Maximum number of concurrent runs of the job.
 pub const SLOTS: u32 = 2;
 
-/// Shared by all nodes.
+/// The simulated cluster's runs, shared by all nodes.
 #[derive(Clone)]
 pub struct Runs(Arc<Mutex<State>>);
 
@@ -34,23 +32,23 @@ struct State {
     rng: SharedRng,
     journal: Journal,
     now_ms: u64,
-    runs: BTreeMap<RequestId, Run>,
-    /// All runs so far.
+    runs: BTreeMap<RunId, Run>,
+    /// Number of runs created so far.
     created: u64,
     has_changed: bool,
-    /// Requests are not answered until then.
-    away_until: u64,
+    /// End of the current API server outage, in simulated milliseconds.
+    unavailable_until: u64,
     /// Some runs wait for an image. Their slots are given to other runs, so that twice as many may exist.
     lacks_images: bool,
-    /// At the end: every request is answered, and every run succeeds.
-    is_well: bool,
+    /// Faults have ended: every request is answered, and every run succeeds.
+    is_healthy: bool,
     /// A planted bug: an unsuspended run can be unsuspended again, and then starts a second time.
     forgets: bool,
 }
 
 struct Run {
     seen: SeenRun,
-    /// What happens to it next.
+    /// The run's next transition, due at `at_ms`.
     next: Next,
     at_ms: u64,
 }
@@ -60,19 +58,19 @@ enum Next {
     LacksImage,
     Runs,
     Ends,
-    /// An operator deletes it.
+    /// An operator deletes the run.
     Vanishes,
     IsGone,
     Nothing,
 }
 
-/// What the API server does with a request.
+/// The outcome of a request to the API server.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum ApiOutcome {
     Done,
-    /// It is processed, but the answer is lost.
-    Unheard,
-    Away,
+    /// The request is processed, but the response is lost.
+    ResponseLost,
+    Unavailable,
     Refused,
 }
 
@@ -86,8 +84,8 @@ impl Runs {
             runs: BTreeMap::new(),
             created: 0,
             has_changed: false,
-            away_until: 0,
-            is_well: false,
+            unavailable_until: 0,
+            is_healthy: false,
             forgets: planted == Some(Planted::ForgetfulCluster),
         })))
     }
@@ -97,9 +95,9 @@ impl Runs {
         let mut state = self.state();
         state.now_ms = now_ms;
         let due = |run: &Run| run.at_ms <= now_ms && run.next != Next::Nothing;
-        let due: Vec<RequestId> = state.runs.iter().filter(|(_, run)| due(run)).map(|(id, _)| *id).collect();
+        let due: Vec<RunId> = state.runs.iter().filter(|(_, run)| due(run)).map(|(id, _)| *id).collect();
         for id in due {
-            state.go_on(id);
+            state.advance_run(id);
         }
         std::mem::take(&mut state.has_changed)
     }
@@ -108,17 +106,17 @@ impl Runs {
         Arc::new(self.state().runs.iter().map(|(id, run)| (*id, run.seen.clone())).collect())
     }
 
-    pub fn is_away_for(&self, lasts_ms: u64) {
+    pub fn start_outage(&self, lasts_ms: u64) {
         let mut state = self.state();
-        state.away_until = state.now_ms + lasts_ms;
+        state.unavailable_until = state.now_ms + lasts_ms;
     }
 
-    pub fn be_well(&self) {
+    pub fn end_faults(&self) {
         let mut state = self.state();
-        (state.is_well, state.away_until) = (true, 0);
+        (state.is_healthy, state.unavailable_until) = (true, 0);
     }
 
-    /// For a node.
+    /// Creates one node's client of the cluster.
     pub fn runner(&self, shown: watch::Receiver<Option<Arc<SeenRuns>>>) -> Runner {
         Runner { runs: self.clone(), shown, jobs: watch::Sender::new(Arc::new(definitions())) }
     }
@@ -127,21 +125,26 @@ impl Runs {
         self.0.lock().expect("one thread, which does not panic here")
     }
 
-    async fn fate(&self) -> Fate {
-        let (takes_ms, fate) = {
+    async fn outcome(&self) -> ApiOutcome {
+        let (takes_ms, outcome) = {
             let state = self.state();
             let takes = state.rng.weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
             (
                 state.rng.within(takes.0..=takes.1),
-                state.rng.weighted(&[(80, Fate::Done), (8, Fate::Unheard), (10, Fate::Away), (2, Fate::Refused)]),
+                state.rng.weighted(&[
+                    (80, ApiOutcome::Done),
+                    (8, ApiOutcome::ResponseLost),
+                    (10, ApiOutcome::Unavailable),
+                    (2, ApiOutcome::Refused),
+                ]),
             )
         };
         tokio::time::sleep(Duration::from_millis(takes_ms)).await;
         let state = self.state();
-        match fate {
-            _ if state.is_well => Fate::Done,
-            _ if state.away_until > state.now_ms => Fate::Away,
-            fate => fate,
+        match outcome {
+            _ if state.is_healthy => ApiOutcome::Done,
+            _ if state.unavailable_until > state.now_ms => ApiOutcome::Unavailable,
+            outcome => outcome,
         }
     }
 }
@@ -156,15 +159,15 @@ impl State {
         let (queued_ms, started_ms, ttl_ms) = (run.queued_ms, run.started_ms, u64::from(run.spec.ttl_seconds) * 1000);
         let held = Some(self.created.to_string().into());
         let seen = SeenRun { job, state: RunState::Pending, queued_ms, started_ms, ttl_ms, is_leaving: false, held };
-        let next = if !self.is_well && self.rng.chance(0.02) { Next::Vanishes } else { Next::Nothing };
+        let next = if !self.is_healthy && self.rng.chance(0.02) { Next::Vanishes } else { Next::Nothing };
         let at_ms = self.now_ms + self.rng.within(1..=100);
         self.runs.insert(id, Run { seen, next, at_ms });
         self.has_changed = true;
     }
 
-    fn let_go(&mut self, id: RequestId, held: &str) -> Result<(), JobError> {
+    fn unsuspend(&mut self, id: RunId, held: &str) -> Result<(), JobError> {
         let (now_ms, rng) = (self.now_ms, self.rng.clone());
-        let lacks_image = self.lacks_images && !self.is_well && rng.chance(0.3);
+        let lacks_image = self.lacks_images && !self.is_healthy && rng.chance(0.3);
         let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
         if run.seen.held.as_deref() != Some(held) {
             return Err(JobError::Unavailable("another one is held".to_owned()));
@@ -182,7 +185,7 @@ impl State {
         Ok(())
     }
 
-    fn go_on(&mut self, id: RequestId) {
+    fn advance_run(&mut self, id: RunId) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         self.has_changed = true;
         let after = |range: (u64, u64)| self.now_ms + self.rng.within(range.0..=range.1);
@@ -193,11 +196,11 @@ impl State {
             }
             Next::Runs => {
                 run.seen.state = RunState::Running;
-                let next = if !self.is_well && self.rng.chance(0.05) { Next::Vanishes } else { Next::Ends };
+                let next = if !self.is_healthy && self.rng.chance(0.05) { Next::Vanishes } else { Next::Ends };
                 (run.next, run.at_ms) = (next, after((10, 1500)));
             }
             Next::Ends => {
-                let fails = !self.is_well && self.rng.chance(0.2);
+                let fails = !self.is_healthy && self.rng.chance(0.2);
                 run.seen.state = if fails { RunState::Failed("exit code 3".to_owned()) } else { RunState::Succeeded };
                 run.next = Next::Nothing;
             }
@@ -210,7 +213,7 @@ impl State {
         }
     }
 
-    fn remove(&mut self, id: RequestId) -> Result<(), JobError> {
+    fn remove(&mut self, id: RunId) -> Result<(), JobError> {
         let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
         if !run.seen.is_leaving {
             run.seen.is_leaving = true;
@@ -224,7 +227,7 @@ impl State {
 fn definitions() -> ClusterJobs {
     let schedule = ScheduleRequest { schedule: "* * * * *".to_owned(), ..ScheduleRequest::default() };
     let schedules = vec![configured(JOB, schedule)];
-    let spec = JobSpec { parallel: SLOTS, ttl_seconds: 2, schedules, ..JobSpec::default() };
+    let spec = JobSpec { concurrency: SLOTS, ttl_seconds: 2, schedules, ..JobSpec::default() };
     let job = ClusterJob { spec: Arc::new(spec), problems: Vec::new() };
     ClusterJobs { listed: true, jobs: BTreeMap::from([(id(JOB), job)]) }
 }
@@ -255,16 +258,16 @@ impl JobRunner for Runner {
 
     fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(async {
-            let fate = self.runs.fate().await;
+            let outcome = self.runs.outcome().await;
             let mut state = self.runs.state();
-            if matches!(fate, Fate::Done | Fate::Unheard) {
+            if matches!(outcome, ApiOutcome::Done | ApiOutcome::ResponseLost) {
                 state.create(run);
             }
-            match fate {
-                Fate::Done => Ok(()),
-                Fate::Unheard | Fate::Away => Err(unavailable()),
-                Fate::Refused if state.runs.contains_key(&run.name.id) => Ok(()),
-                Fate::Refused => {
+            match outcome {
+                ApiOutcome::Done => Ok(()),
+                ApiOutcome::ResponseLost | ApiOutcome::Unavailable => Err(unavailable()),
+                ApiOutcome::Refused if state.runs.contains_key(&run.name.id) => Ok(()),
+                ApiOutcome::Refused => {
                     state.journal.note(Event::RunRefused { run: run.name.id });
                     Err(JobError::Refused("a quota".to_owned()))
                 }
@@ -274,26 +277,26 @@ impl JobRunner for Runner {
 
     fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(async {
-            let fate = self.runs.fate().await;
+            let outcome = self.runs.outcome().await;
             let mut state = self.runs.state();
-            if !matches!(fate, Fate::Done | Fate::Unheard) {
+            if !matches!(outcome, ApiOutcome::Done | ApiOutcome::ResponseLost) {
                 return Err(unavailable());
             }
-            let done = state.let_go(run.id, held);
+            let done = state.unsuspend(run.id, held);
             if done.is_ok()
                 && state.forgets
                 && let Some(run) = state.runs.get_mut(&run.id)
             {
                 run.seen.held = Some(held.into());
             }
-            if fate == Fate::Done { done } else { Err(unavailable()) }
+            if outcome == ApiOutcome::Done { done } else { Err(unavailable()) }
         })
     }
 
     fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
         Box::pin(async {
-            match self.runs.fate().await {
-                Fate::Done => Ok(self.runs.state().runs.contains_key(&run.id)),
+            match self.runs.outcome().await {
+                ApiOutcome::Done => Ok(self.runs.state().runs.contains_key(&run.id)),
                 _ => Err(unavailable()),
             }
         })
@@ -301,10 +304,10 @@ impl JobRunner for Runner {
 
     fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(async {
-            match self.runs.fate().await {
-                Fate::Done => self.runs.state().remove(run.id),
-                Fate::Unheard => self.runs.state().remove(run.id).and(Err(unavailable())),
-                Fate::Away | Fate::Refused => Err(unavailable()),
+            match self.runs.outcome().await {
+                ApiOutcome::Done => self.runs.state().remove(run.id),
+                ApiOutcome::ResponseLost => self.runs.state().remove(run.id).and(Err(unavailable())),
+                ApiOutcome::Unavailable | ApiOutcome::Refused => Err(unavailable()),
             }
         })
     }

@@ -4,7 +4,7 @@
 //! Their environment is simulated: a `Transport`, a `StorageBackend`, the wall clock, the list of peers, and the
 //! functions. To kill a process, its runtime is dropped.
 //!
-//! The same seed gives the same trace. This needs `--cfg tokio_unstable`, which `cargo xtask sim` sets: without it
+//! The same seed gives the same trace. This needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets: without it
 //! tokio's `select!` cannot be seeded.
 
 pub mod disk;
@@ -17,6 +17,7 @@ pub mod limits;
 pub mod network;
 pub mod node;
 pub mod oracle;
+pub mod planted;
 pub mod rng;
 pub mod run;
 pub mod scaling;

@@ -1,7 +1,7 @@
-//! Limits on parallel calls over several gateways, on a simulated network: packets are delayed and lost, gateways are cut off,
-//! killed, removed and added. The tables, slots and `concurrency_limit` are the production code.
+//! Concurrency limits across several gateways on a simulated network: packets are delayed and lost, gateways are
+//! partitioned, killed, removed and added. The tables, slots and `concurrency_limit` are the production code.
 //!
-//! Nothing in `concurrency_limit` depends on a clock, so a gateway that stands still is one whose packets take long.
+//! Nothing in `concurrency_limit` depends on a clock, so a paused gateway is equivalent to one with delayed packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use slimfaas_gateway::concurrency_limit::{Asked, ConcurrencyLimiter, Exchanges};
+use slimfaas_gateway::concurrency_limit::{ConcurrencyLimiter, PermitRpc, PermitTransport};
 use slimfaas_model::address::Address;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::Peer;
-use slimfaas_model::spec::{FunctionSpec, ParallelLimits};
+use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
 use slimfaas_proxy::slot;
 use slimfaas_runtime::clock::Tick;
 use slimfaas_runtime::drain;
-use slimfaas_table::view::{Pod, PodState};
+use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -30,11 +30,11 @@ use crate::rng::SharedRng;
 
 const GATEWAYS: usize = 3;
 const FAULTS: usize = 8;
-/// Of each function at each gateway.
+/// Callers per function and gateway.
 const CALLERS: usize = 4;
-/// Longer than anything waits for a lost packet.
+/// Recovery time after the last fault, longer than any timeout for a lost packet.
 const CALM: Duration = Duration::from_secs(15);
-/// Until the places of quiet functions are where they belong.
+/// Time for the permits of idle functions to return to their owners.
 const QUIET: Duration = Duration::from_secs(5);
 
 struct Function {
@@ -64,11 +64,11 @@ impl Function {
             state: PodState::Ready,
             message: None,
         };
-        let parallel = ParallelLimits { per_function: self.limit, per_pod: self.limit_of_pod };
+        let concurrency = ConcurrencyLimits { per_function: self.limit, per_pod: self.limit_of_pod };
         FunctionReport {
             id: self.id(),
             kind: WorkloadKind::Deployment,
-            spec: Arc::new(FunctionSpec { parallel, ..FunctionSpec::default() }),
+            spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
             problems: Arc::default(),
             image: None,
             replicas_requested: 1,
@@ -81,9 +81,9 @@ impl Function {
 struct World {
     rng: SharedRng,
     services: Mutex<BTreeMap<Arc<str>, Arc<dyn PeerService>>>,
-    /// Cut off from all others.
+    /// Gateways that are partitioned from all others.
     cut: Mutex<BTreeSet<Arc<str>>>,
-    /// Of a hundred packets.
+    /// Packet loss in percent.
     lost: AtomicU64,
     /// Calls in flight to a function or pod, and the most so far.
     calls: Mutex<BTreeMap<String, (u32, u32)>>,
@@ -96,12 +96,12 @@ fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl World {
-    /// Lets up to so many milliseconds pass.
+    /// Sleeps for a random time of up to `millis` milliseconds.
     async fn pass(&self, millis: u64) {
         tokio::time::sleep(Duration::from_micros(self.rng.within(1..=millis * 1000))).await;
     }
 
-    /// Takes the time of one packet. False: it is lost.
+    /// Waits for one packet's latency; returns `false` if the packet is lost.
     async fn carry(&self, from: &str, to: &str) -> bool {
         self.pass(if self.rng.chance(0.02) { 300 } else { 1 }).await;
         let is_cut = lock(&self.cut).iter().any(|cut| (**cut == *from) != (**cut == *to));
@@ -136,8 +136,8 @@ impl Drop for InFlight {
 
 struct Port(Arc<World>, Arc<str>);
 
-impl Exchanges for Port {
-    fn ask<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> Asked<'a> {
+impl PermitTransport for Port {
+    fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a> {
         let Self(world, own) = self;
         Box::pin(async move {
             let asked = async {
@@ -159,7 +159,7 @@ struct Gateway {
     world: Arc<World>,
     name: Arc<str>,
     table: Arc<Table>,
-    _lending: JoinSet<()>,
+    _limiter: JoinSet<()>,
     callers: JoinSet<()>,
     _drain: drain::Trigger,
 }
@@ -176,16 +176,16 @@ impl Gateway {
             ConcurrencyLimiter::new(Arc::clone(&table), &name, Port(Arc::clone(world), Arc::clone(&name)));
         lock(&world.services).insert(Arc::clone(&name), concurrency_limit.service());
         let (drain, watch) = drain::channel();
-        let (mut lends, mut callers) = (JoinSet::new(), JoinSet::new());
+        let (mut limiter, mut callers) = (JoinSet::new(), JoinSet::new());
         let membership = membership.subscribe();
-        lends.spawn(async move {
+        limiter.spawn(async move {
             let listed = watch::Sender::new(true);
             concurrency_limit.run(membership, listed.subscribe(), watch).await;
         });
         for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
             callers.spawn(call(Arc::clone(world), Arc::clone(&table), function, number));
         }
-        Self { world: Arc::clone(world), name, table, _lending: lends, callers, _drain: drain }
+        Self { world: Arc::clone(world), name, table, _limiter: limiter, callers, _drain: drain }
     }
 }
 
@@ -201,7 +201,7 @@ async fn call(world: Arc<World>, table: Arc<Table>, function: &Function, gateway
         world.pass(20).await;
         let found = table.view().function(&function.id()).cloned().expect("it is never removed");
         let slot = slot::acquire(&table, &found, Tick::NEVER, u32::MAX, CALM * 10).await;
-        let slot = slot.ok().flatten().expect("a place within the time of the simulation");
+        let slot = slot.ok().flatten().expect("a permit within the time of the simulation");
         // Declared after the slot, so dropped before it.
         let _in_flight =
             (world.begin(function.name, function.limit), world.begin(&slot.endpoint.pod, function.limit_of_pod));
@@ -215,7 +215,7 @@ fn members(gateways: impl IntoIterator<Item = usize>) -> Arc<[Peer]> {
     gateways.into_iter().map(peer).collect()
 }
 
-/// Disturbs three gateways under load, then checks that the limits held and are used, and that every gateway serves.
+/// Injects faults into three gateways under load, then checks that the limits held, are reached, and starve no gateway.
 pub fn run(seed: u64) -> Result<()> {
     let rng = SharedRng::new(seed);
     runtime(&rng).block_on(simulate(rng))
@@ -279,11 +279,11 @@ async fn simulate(rng: SharedRng) -> Result<()> {
     tokio::time::sleep(QUIET).await;
     let is_settled = |gateway: &Gateway| {
         gateway.table.view().iter().all(|function| {
-            let exchange = function.live.exchange.lock();
-            !exchange.has_borrowed(None) && !function.has_lent(&exchange)
+            let ledger = function.live.ledger.lock();
+            !ledger.has_borrowed(None) && !function.has_transferred(&ledger)
         })
     };
-    ensure!(gateways.iter().flatten().all(is_settled), "places are not where they belong:\n{}", describe(&gateways));
+    ensure!(gateways.iter().flatten().all(is_settled), "permits were not returned:\n{}", describe(&gateways));
     Ok(())
 }
 
@@ -292,24 +292,11 @@ fn describe(gateways: &[Option<Gateway>]) -> String {
     for gateway in gateways.iter().flatten() {
         let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.table.gateways());
         for function in gateway.table.view().functions() {
-            let (exchange, live) = (function.live.exchange.lock(), &function.live);
-            let pods: Vec<_> = function.endpoints.iter().map(|at| (&at.places, at.in_flight())).collect();
-            let (places, in_flight) = (&live.places, live.local_in_flight());
-            let _written = writeln!(text, "  {}: {places:?} {in_flight}, {pods:?}, {exchange:?}", function.id);
+            let (ledger, live) = (function.live.ledger.lock(), &function.live);
+            let pods: Vec<_> = function.endpoints.iter().map(|at| (&at.permits, at.in_flight())).collect();
+            let (permits, in_flight) = (&live.permits, live.local_in_flight());
+            let _written = writeln!(text, "  {}: {permits:?} {in_flight}, {pods:?}, {ledger:?}", function.id);
         }
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    #[ignore = "takes a minute: cargo xtask test --all"]
-    fn limits_hold_over_all_gateways() {
-        for seed in 1..=20 {
-            if let Err(problem) = super::run(seed) {
-                panic!("seed {seed}: {problem}");
-            }
-        }
-    }
 }

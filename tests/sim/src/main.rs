@@ -9,42 +9,43 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use slimfaas_sim::faults::Fault;
-use slimfaas_sim::run::{Figures, Options, Outcome, Scenario, run};
+use slimfaas_sim::faults::{Fault, Scenario};
+use slimfaas_sim::run::{Options, Outcome, Totals, run};
 use slimfaas_sim::{limits, scaling};
 use tracing_subscriber::EnvFilter;
 
-/// The number of seeds in `cargo xtask test`: about a minute on two cores.
+/// Default number of seeds: about a minute on two cores in an optimized build.
 const SEEDS: u64 = 250;
 
 const PROGRESS_EVERY: u64 = 500;
 
-/// A seed takes about a second, and longer on a busy machine.
-const SEED_MAX: Duration = Duration::from_secs(120);
+/// Real time after which a seed counts as hung. It allows for a debug build at low priority on a busy machine.
+const SEED_MAX: Duration = Duration::from_secs(1200);
 
 #[derive(Parser)]
 struct Arguments {
-    /// How many seeds; 250, or one if --seed is given
+    /// Number of seeds [default: 250, or 1 with --seed]
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed; 1 if not given
     #[arg(long)]
     seed: Option<u64>,
-    /// Simulated milliseconds with faults; as the seed says if not given
+    /// Simulated milliseconds with faults; 0 derives them from the seed
     #[arg(long, default_value_t = 0)]
     steps: u64,
-    /// Only these faults, with commas between (kill, kill-leader, lose-disk, lose-leaders-disk, pause, partition,
-    /// one-way, bad-weather, slow-disk, wall-clock, resize, stop-all, replicas, api-server), on so many nodes, so often
+    /// Inject only these faults (comma-separated)
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// Number of nodes, with --faults
     #[arg(long, default_value_t = 3)]
     size: usize,
+    /// Mean interval between faults in milliseconds, with --faults
     #[arg(long, default_value_t = 2000)]
     every_ms: u64,
     /// Print how the demand rule serves loads beside KPA and HPA (docs/scaling.md); 10 seeds if --seeds is not given
     #[arg(long)]
     scaling: bool,
-    /// Only limits on parallel calls over several gateways
+    /// Simulate only concurrency limits across several gateways
     #[arg(long)]
     limits: bool,
     /// Print all events
@@ -55,14 +56,15 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.scaling {
-        say(&scaling::tables(arguments.seeds.unwrap_or(10).max(1)));
+        print_line(&scaling::tables(arguments.seeds.unwrap_or(10).max(1)));
         return ExitCode::SUCCESS;
     }
     if arguments.limits {
         let first = arguments.seed.unwrap_or(1);
         let seeds = first..first + arguments.seeds.unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
-        let failed =
-            seeds.filter(|seed| limits::run(*seed).inspect_err(|error| say(&format!("seed {seed}: {error}"))).is_err());
+        let failed = seeds.filter(|seed| {
+            limits::run(*seed).inspect_err(|error| print_line(&format!("seed {seed}: {error}"))).is_err()
+        });
         return if failed.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     if arguments.show {
@@ -81,9 +83,9 @@ fn main() -> ExitCode {
         }
     });
     let done = seeds.done.into_inner().expect("no panic while it is held");
-    let Figures { acknowledged, calls, simulated_ms, replies } = &done.figures;
-    say(&format!(
-        "{} seeds, {} failed: {} s simulated, {acknowledged} elements acknowledged, {calls} calls; replies: {replies:?}",
+    let Totals { acknowledged, calls, simulated_ms, replies } = &done.totals;
+    print_line(&format!(
+        "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {calls} calls; replies: {replies:?}",
         done.seeds,
         done.failed,
         simulated_ms / 1000
@@ -103,7 +105,7 @@ struct Seeds {
 struct Done {
     seeds: u64,
     failed: u64,
-    figures: Figures,
+    totals: Totals,
 }
 
 impl Seeds {
@@ -115,25 +117,27 @@ impl Seeds {
             }
             let outcome = self.watched(seed);
             if let Some((invariant, problem)) = &outcome.violation {
-                say(&format!("seed {seed}: {invariant}: {problem}\n  reproduce: cargo xtask sim --seed {seed}"));
+                print_line(&format!("seed {seed}: {invariant}: {problem}\n  reproduce: cargo xtask sim --seed {seed}"));
             }
             let mut done = self.done.lock().expect("no panic while it is held");
             done.seeds += 1;
             done.failed += u64::from(outcome.violation.is_some());
-            add(&mut done.figures, &outcome);
+            add(&mut done.totals, &outcome);
             if done.seeds.is_multiple_of(PROGRESS_EVERY) {
-                say(&format!("{} seeds, {} failed", done.seeds, done.failed));
+                print_line(&format!("{} seeds, {} failed", done.seeds, done.failed));
             }
         }
     }
 
-    /// Simulated time stands still while a node spins, so this limit is in real time.
+    /// Runs a seed under a real-time watchdog, since simulated time stands still while a node spins.
     fn watched(&self, seed: u64) -> Outcome {
         let (done, ended) = mpsc::channel::<()>();
         thread::scope(|scope| {
             scope.spawn(move || {
                 if ended.recv_timeout(SEED_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
-                    say(&format!("seed {seed}: does not end\n  reproduce: cargo xtask sim --seed {seed} --show"));
+                    print_line(&format!(
+                        "seed {seed}: does not end\n  reproduce: cargo xtask sim --seed {seed} --show"
+                    ));
                     std::process::exit(1);
                 }
             });
@@ -155,15 +159,15 @@ impl Seeds {
     }
 }
 
-fn add(total: &mut Figures, outcome: &Outcome) {
-    total.acknowledged += outcome.figures.acknowledged;
-    total.calls += outcome.figures.calls;
-    total.simulated_ms += outcome.figures.simulated_ms;
-    for (reply, count) in &outcome.figures.replies {
+fn add(total: &mut Totals, outcome: &Outcome) {
+    total.acknowledged += outcome.totals.acknowledged;
+    total.calls += outcome.totals.calls;
+    total.simulated_ms += outcome.totals.simulated_ms;
+    for (reply, count) in &outcome.totals.replies {
         *total.replies.entry(reply).or_default() += count;
     }
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     let _closed = writeln!(std::io::stdout(), "{text}").is_err();
 }

@@ -89,7 +89,7 @@ impl Transport for Port {
 
 /// The present quality of the network.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     pub loss: f64,
     pub duplication: f64,
     /// Delay of most packets.
@@ -98,18 +98,18 @@ pub struct Weather {
     pub tail_ms: (u64, u64),
 }
 
-impl Weather {
-    pub const FAIR: Self = Self { loss: 0.0, duplication: 0.0, delay_ms: (1, 2), tail_ms: (1, 5) };
+impl NetworkConditions {
+    pub const HEALTHY: Self = Self { loss: 0.0, duplication: 0.0, delay_ms: (1, 2), tail_ms: (1, 5) };
 }
 
 /// Carries packets between addresses.
 pub struct Network {
     rng: SharedRng,
-    pub weather: Weather,
-    /// By the millisecond of their arrival, in random order.
+    pub conditions: NetworkConditions,
+    /// Packets in transit by their millisecond of arrival, in random order within it.
     travelling: BTreeMap<(u64, u64, u64), Packet>,
     sent: u64,
-    /// Sender and receiver.
+    /// Blocked pairs of sender and receiver.
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     /// A planted bug: a lost call to append to the log is answered with success.
     pub invents_answers: bool,
@@ -122,7 +122,7 @@ const APPENDED: [u8; 2] = [0, 0];
 impl Network {
     pub fn new(rng: SharedRng) -> Self {
         let (travelling, cut) = (BTreeMap::new(), BTreeSet::new());
-        Self { rng, weather: Weather::FAIR, travelling, sent: 0, cut, invents_answers: false }
+        Self { rng, conditions: NetworkConditions::HEALTHY, travelling, sent: 0, cut, invents_answers: false }
     }
 
     pub fn cut(&mut self, from: SocketAddr, to: SocketAddr) {
@@ -134,10 +134,10 @@ impl Network {
     }
 
     pub fn send(&mut self, now_ms: u64, packet: Packet) {
-        let copies = 1 + u64::from(self.rng.chance(self.weather.duplication));
+        let copies = 1 + u64::from(self.rng.chance(self.conditions.duplication));
         for _ in 0..copies {
             let mut packet = packet.clone();
-            if self.rng.chance(self.weather.loss) {
+            if self.rng.chance(self.conditions.loss) {
                 match &packet.content {
                     Content::Call(call) if self.invents_answers && call.first() == Some(&APPEND) => {
                         let content = Content::Answer(Bytes::from_static(&APPENDED));
@@ -146,7 +146,7 @@ impl Network {
                     _ => continue,
                 }
             }
-            let (least, most) = if self.rng.chance(0.05) { self.weather.tail_ms } else { self.weather.delay_ms };
+            let (least, most) = if self.rng.chance(0.05) { self.conditions.tail_ms } else { self.conditions.delay_ms };
             let due = now_ms + self.rng.within(least..=most);
             self.sent += 1;
             let order = self.rng.within(0..=u64::MAX);

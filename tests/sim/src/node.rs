@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use slimfaas_config::JobLimits;
 use slimfaas_config::jobs::JobsConfiguration;
@@ -20,6 +19,7 @@ use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_store::bodies::{Bodies, BodiesOptions};
 use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::test_util::disk::SimulatedDisk;
 use slimfaas_store::{DiskWriter, Effect, Effects, Store, StoreOptions, StoreWorker};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::jobs::JobRunner;
@@ -29,17 +29,17 @@ use slimfaas_table::wake::Wake;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::disk::{Crash, Disk};
+use crate::disk::Crash;
 use crate::function::{self, Functions};
 use crate::jobs::{Runner, Runs};
 use crate::journal::{Event, Journal};
 use crate::network::{Calls, Content, Outbox, Packet, Port};
 use crate::rng::SharedRng;
 
-/// As in production: how long an empty list of peers may still be incomplete.
+/// Time during which an empty list of peers may still be incomplete, as in production.
 const BOOTSTRAP_AFTER: Duration = Duration::from_secs(2);
 
-/// Small enough that nodes need a snapshot after a few seconds of absence.
+/// Log size in bytes, small enough that nodes need a snapshot after a few seconds of absence.
 const LOG_BYTES: u64 = 64 << 10;
 
 pub struct Node {
@@ -52,7 +52,7 @@ pub struct Node {
     /// The runs of jobs that were reported to it.
     pub runs: watch::Sender<Option<Arc<SeenRuns>>>,
     runtime: Runtime,
-    disk: Disk,
+    disk: SimulatedDisk,
     outbox: Outbox,
     calls: Arc<Mutex<Calls>>,
     journal: Journal,
@@ -65,7 +65,7 @@ pub struct Node {
 pub struct Parts {
     pub name: Arc<str>,
     pub at: SocketAddr,
-    pub disk: Disk,
+    pub disk: SimulatedDisk,
     pub peers: Vec<Peer>,
     pub desired: DesiredNodes,
     pub rng: SharedRng,
@@ -73,21 +73,21 @@ pub struct Parts {
     pub functions: Functions,
     pub runs: Runs,
     /// Duration of the next syncs in milliseconds; can be changed while the process runs.
-    pub disk_pace: Arc<AtomicU64>,
+    pub disk_latency_ms: Arc<AtomicU64>,
     pub now_ms: u64,
     pub skew_ms: i64,
     /// A planted bug: the worker gets some deliveries twice.
     pub repeats_effects: bool,
 }
 
-/// The stages of an orderly stop.
+/// The stages of a graceful shutdown.
 struct Triggers {
     leaving: drain::Trigger,
     end: drain::Trigger,
 }
 
 impl Node {
-    /// Fails when the store cannot be opened.
+    /// Starts the process; fails if the store cannot be opened.
     pub fn start(parts: Parts) -> Result<Self, String> {
         let Parts {
             name,
@@ -99,7 +99,7 @@ impl Node {
             journal,
             functions,
             runs,
-            disk_pace,
+            disk_latency_ms,
             now_ms,
             skew_ms,
             repeats_effects,
@@ -108,15 +108,15 @@ impl Node {
         let (peers, desired) = (watch::Sender::new(peers.into()), watch::Sender::new(desired));
         let (outbox, calls) = (Outbox::default(), Arc::<Mutex<Calls>>::default());
         let port = Port { at, outbox: Arc::clone(&outbox), calls: Arc::clone(&calls) };
-        let pace = move || {
-            let most = disk_pace.load(Ordering::Relaxed);
+        let latency = move || {
+            let most = disk_latency_ms.load(Ordering::Relaxed);
             Duration::from_millis(rng.within(most / 2..=most))
         };
         let options = StoreOptions {
             name: Arc::clone(&name),
             dir: std::path::PathBuf::new(),
             backend: Some(disk.backend()),
-            writer: DiskWriter::Task(Arc::new(pace)),
+            writer: DiskWriter::Task(Arc::new(latency)),
             transport: Arc::new(port),
             peers: peers.subscribe(),
             desired: desired.subscribe(),
@@ -204,7 +204,7 @@ impl Node {
         });
     }
 
-    /// Stops the process in an orderly way; the journal reports its end.
+    /// Stops the process gracefully; the journal reports its exit.
     pub fn stop(&mut self) {
         let Some(Triggers { leaving, end }) = self.triggers.take() else { return };
         self.runtime.spawn(async move {
@@ -215,8 +215,8 @@ impl Node {
     }
 
     /// Kills the process, and returns its disk.
-    pub fn crash(self, crash: Crash, rng: &SharedRng) -> Disk {
-        let disk = self.disk.crash(crash, rng);
+    pub fn crash(self, crash: Crash, rng: &SharedRng) -> SimulatedDisk {
+        let disk = crash.apply(&self.disk, rng);
         drop(self.runtime);
         disk
     }
@@ -227,7 +227,7 @@ pub fn wall_clock_origin() -> DateTime<Utc> {
     DateTime::from_timestamp(1_700_000_034, 0).expect("it is a valid date")
 }
 
-/// Time since the start of the process, by its own clock.
+/// Sets the simulated wall clock to the simulation's time plus `skew_ms`.
 fn show_wall_clock((began, began_ms): (Instant, u64), skew_ms: i64) {
     let at = clock::now();
     let began_ms = i64::try_from(began_ms).expect("a simulation is short");
@@ -342,9 +342,4 @@ impl Wake for NeverSleeps {
     fn called(&self, _function: &Function, _at: Tick) {}
 
     fn wake(&self, _function: &Function, _at: Tick) {}
-}
-
-/// The body of every simulated request, which functions check.
-pub fn body_of(number: u64) -> Bytes {
-    number.to_be_bytes().repeat(16 + usize::try_from(number % 7).expect("less than seven") * 40).into()
 }

@@ -1,28 +1,28 @@
-//! What can be known of each element from outside: the requests, their replies, and what the functions received. It
-//! decides which outcomes of an element are right, independent of the store.
+//! The external view of each queued request: its proposals, their replies, and the calls that functions received. The
+//! oracle decides which outcomes are valid, independently of the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_proxy::deliver::Delivered;
 use slimfaas_store::StoreError;
 use slimfaas_store::state::queue::command::Reply;
-use slimfaas_store::state::queue::element::PeerRun;
+use slimfaas_store::state::queue::request::PeerRun;
 
 use crate::journal::Event;
-use crate::workload::{Operation, What};
+use crate::workload::{Operation, OperationKind};
 
-/// One element's life.
+/// The history of one queued request.
 #[derive(Clone, Debug)]
-pub struct Life {
+pub struct RequestHistory {
     pub number: u64,
     pub retries: usize,
-    /// Proposals to store it.
+    /// Number of proposals to store the request.
     pub proposed: u32,
-    /// One of them succeeded.
+    /// A proposal succeeded.
     pub is_acknowledged: bool,
-    /// The outcome of one of them is unknown.
+    /// A proposal succeeded or has an unknown outcome.
     pub may_be_stored: bool,
     /// A caller has requested its deletion.
     pub may_be_deleted: bool,
@@ -37,7 +37,7 @@ pub struct Life {
 
 /// A run of a job that a caller requested.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RunLife {
+pub struct RunHistory {
     pub is_acknowledged: bool,
     /// The outcome of the proposal is unknown.
     pub may_be_stored: bool,
@@ -46,19 +46,19 @@ pub struct RunLife {
 
 #[derive(Default)]
 pub struct Oracle {
-    pub lives: BTreeMap<RequestId, Life>,
-    pub runs: BTreeMap<RequestId, RunLife>,
+    pub histories: BTreeMap<RequestId, RequestHistory>,
+    pub runs: BTreeMap<RunId, RunHistory>,
     /// Proposals without a reply, with their node.
     pub pending: BTreeMap<u64, (Arc<str>, Operation)>,
-    /// Replies by kind, for people.
+    /// Number of replies by kind, for the printed summary.
     pub replies: BTreeMap<&'static str, u64>,
 }
 
 impl Oracle {
     pub fn proposed(&mut self, number: u64, node: Arc<str>, operation: Operation) {
         match &operation.what {
-            What::Enqueue { number, retries, deletable } => {
-                let life = self.lives.entry(operation.element).or_insert_with(|| Life {
+            OperationKind::Enqueue { number, retries, deletable } => {
+                let history = self.histories.entry(operation.request_id).or_insert_with(|| RequestHistory {
                     number: *number,
                     retries: *retries,
                     proposed: 0,
@@ -70,14 +70,18 @@ impl Oracle {
                     has_succeeded: false,
                     attempts: BTreeMap::new(),
                 });
-                life.proposed += 1;
+                history.proposed += 1;
             }
-            What::Delete => self.life(operation.element, |life| life.may_be_deleted = true),
-            What::Replay => self.life(operation.element, |life| life.may_be_replayed = true),
-            What::Callback { succeeded: true } => self.life(operation.element, |life| life.has_succeeded = true),
-            What::Run => _ = self.runs.insert(operation.element, RunLife { may_be_stored: true, ..RunLife::default() }),
-            What::DeleteRun => self.runs.entry(operation.element).or_default().may_be_deleted = true,
-            What::Callback { succeeded: false } | What::Other | What::Insisted => {}
+            OperationKind::Delete => self.history(operation.request_id, |history| history.may_be_deleted = true),
+            OperationKind::Replay => self.history(operation.request_id, |history| history.may_be_replayed = true),
+            OperationKind::Callback { succeeded: true } => {
+                self.history(operation.request_id, |history| history.has_succeeded = true)
+            }
+            OperationKind::Run(run) => {
+                _ = self.runs.insert(*run, RunHistory { may_be_stored: true, ..RunHistory::default() })
+            }
+            OperationKind::DeleteRun(run) => self.runs.entry(*run).or_default().may_be_deleted = true,
+            OperationKind::Callback { succeeded: false } | OperationKind::Other | OperationKind::Retried => {}
         }
         self.pending.insert(number, (node, operation));
     }
@@ -86,15 +90,17 @@ impl Oracle {
     pub fn learn(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::Replied { operation, reply, .. } => self.replied(*operation, reply),
-            Event::Called { element, body_is_right, .. } => {
-                let Some(life) = self.lives.get_mut(element) else { return Err(format!("{element} was never sent")) };
-                life.calls += 1;
+            Event::Called { request_id, body_is_right, .. } => {
+                let Some(history) = self.histories.get_mut(request_id) else {
+                    return Err(format!("{request_id} was never sent"));
+                };
+                history.calls += 1;
                 if !body_is_right {
-                    return Err(format!("{element} was delivered with another body"));
+                    return Err(format!("{request_id} was delivered with another body"));
                 }
             }
-            Event::Answered { element, delivered: Delivered::Status(200), .. } => {
-                self.life(*element, |life| life.has_succeeded = true);
+            Event::Answered { request_id, delivered: Delivered::Status(200), .. } => {
+                self.history(*request_id, |history| history.has_succeeded = true);
             }
             Event::Assigned { .. }
             | Event::Answered { .. }
@@ -123,34 +129,34 @@ impl Oracle {
     fn replied(&mut self, operation: u64, reply: &Result<Reply, StoreError>) {
         let Some((_, operation)) = self.pending.remove(&operation) else { return };
         *self.replies.entry(name_of(reply)).or_default() += 1;
-        if matches!(operation.what, What::Run) {
-            let run = self.runs.entry(operation.element).or_default();
+        if let OperationKind::Run(run) = operation.what {
+            let run = self.runs.entry(run).or_default();
             run.is_acknowledged = *reply == Ok(Reply::Done);
             run.may_be_stored = matches!(reply, Ok(Reply::Done) | Err(StoreError::Unknown));
         }
-        if !matches!(operation.what, What::Enqueue { .. }) {
+        if !matches!(operation.what, OperationKind::Enqueue { .. }) {
             return;
         }
-        self.life(operation.element, |life| match reply {
+        self.history(operation.request_id, |history| match reply {
             Ok(Reply::Done) => {
-                life.is_acknowledged = true;
-                life.may_be_stored = true;
+                history.is_acknowledged = true;
+                history.may_be_stored = true;
             }
-            Err(StoreError::Unknown) => life.may_be_stored = true,
+            Err(StoreError::Unknown) => history.may_be_stored = true,
             Ok(_) | Err(_) => {}
         });
     }
 
-    fn life(&mut self, element: RequestId, change: impl FnOnce(&mut Life)) {
-        if let Some(life) = self.lives.get_mut(&element) {
-            change(life);
+    fn history(&mut self, request_id: RequestId, change: impl FnOnce(&mut RequestHistory)) {
+        if let Some(history) = self.histories.get_mut(&request_id) {
+            change(history);
         }
     }
 
-    /// Whether a proposal to store it has no reply yet.
-    pub fn is_pending(&self, element: RequestId) -> bool {
-        let enqueues = |operation: &Operation| matches!(operation.what, What::Enqueue { .. });
-        self.pending.values().any(|(_, operation)| operation.element == element && enqueues(operation))
+    /// Returns whether a proposal to store the request has no reply yet.
+    pub fn is_pending(&self, request_id: RequestId) -> bool {
+        let enqueues = |operation: &Operation| matches!(operation.what, OperationKind::Enqueue { .. });
+        self.pending.values().any(|(_, operation)| operation.request_id == request_id && enqueues(operation))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Shared by all parts of the simulation. They run on one thread, so the order of calls follows from the seed too.
+/// The generator shared by a whole simulation. All users run on one thread, so the seed also fixes their order.
 #[derive(Clone, Debug)]
 pub struct SharedRng(Arc<Mutex<StdRng>>);
 
@@ -15,27 +15,27 @@ impl SharedRng {
         Self(Arc::new(Mutex::new(StdRng::seed_from_u64(seed))))
     }
 
-    pub fn roll<T>(&self, roll: impl FnOnce(&mut StdRng) -> T) -> T {
-        roll(&mut self.0.lock().expect("one thread, which does not panic here"))
+    pub fn sample<T>(&self, sample: impl FnOnce(&mut StdRng) -> T) -> T {
+        sample(&mut self.0.lock().expect("one thread, which does not panic here"))
     }
 
     pub fn chance(&self, probability: f64) -> bool {
-        self.roll(|rng| rng.gen_bool(probability))
+        self.sample(|rng| rng.gen_bool(probability))
     }
 
     pub fn within(&self, range: RangeInclusive<u64>) -> u64 {
-        self.roll(|rng| rng.gen_range(range))
+        self.sample(|rng| rng.gen_range(range))
     }
 
     pub fn one_of<'a, T>(&self, among: &'a [T]) -> Option<&'a T> {
         let last = among.len().checked_sub(1)?;
-        Some(&among[self.roll(|rng| rng.gen_range(0..=last))])
+        Some(&among[self.sample(|rng| rng.gen_range(0..=last))])
     }
 
-    /// One of them, with a probability that is proportional to its weight.
+    /// Picks one item with a probability proportional to its weight.
     pub fn weighted<T: Copy>(&self, among: &[(u32, T)]) -> T {
         let total: u32 = among.iter().map(|(weight, _)| weight).sum();
-        let mut at = self.roll(|rng| rng.gen_range(0..total));
+        let mut at = self.sample(|rng| rng.gen_range(0..total));
         for (weight, one) in among {
             match at.checked_sub(*weight) {
                 None => return *one,

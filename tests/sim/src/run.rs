@@ -5,43 +5,27 @@ use std::io::Write;
 
 use slimfaas_store::state::queue::command::{Command, QueueQuota};
 
-use crate::faults::{Fault, Faults};
+use crate::faults::{Faults, Scenario};
 use crate::invariants::Violation;
+use crate::planted::Planted;
 pub use crate::trace::Fingerprint;
 use crate::trace::Trace;
 use crate::workload::{FUNCTIONS, id};
 use crate::world::{Action, World, name_of};
 
-/// For the first leader. A node that waits for absent peers takes half a minute.
-const FOUNDED_MS: u64 = 60_000;
+/// Timeout for the first leader, in milliseconds. A node that waits for absent peers takes half a minute.
+const BOOTSTRAP_MS: u64 = 60_000;
 
-/// From the last fault until everything is delivered. The timeouts of lost attempts take the longest.
+/// Timeout for all deliveries after the last fault, in milliseconds. Lost attempts take the longest.
 const DRAINED_MS: u64 = 90_000;
-
-/// A planted bug.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Planted {
-    /// Disks acknowledge syncs without writing.
-    LyingDisks,
-    /// A restarted node finds its disk as it was at its last start, like after a restored backup.
-    OldDisks,
-    /// Lost calls that append to a peer's log are reported as successful.
-    InventedAnswers,
-    /// The worker gets deliveries twice.
-    RepeatedEffects,
-    /// A stopping node assumes that it was scaled down.
-    LeavingStops,
-    /// The cluster starts a run again if the answer to its start was lost.
-    ForgetfulCluster,
-}
 
 #[derive(Default)]
 pub struct Options {
-    /// Duration of the faults in milliseconds; zero: as the seed says.
+    /// Duration of the faults in milliseconds; 0 derives it from the seed.
     pub steps: u64,
     pub planted: Option<Planted>,
     pub scenario: Option<Scenario>,
-    /// Where events are printed.
+    /// Destination for printed events.
     pub shown: Option<Box<dyn Write>>,
 }
 
@@ -50,25 +34,17 @@ pub struct Options {
 pub struct Outcome {
     pub violation: Option<(&'static str, String)>,
     pub fingerprint: Fingerprint,
-    pub figures: Figures,
+    pub totals: Totals,
 }
 
-/// Totals, for people.
+/// Totals for the printed summary.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
-    /// Acknowledged elements, and calls of functions.
+pub struct Totals {
+    /// Acknowledged requests, and calls of functions.
     pub acknowledged: u64,
     pub calls: u64,
     pub simulated_ms: u64,
     pub replies: BTreeMap<&'static str, u64>,
-}
-
-/// Replaces the faults that the seed selects.
-#[derive(Clone, Debug)]
-pub struct Scenario {
-    pub size: usize,
-    pub kinds: Vec<Fault>,
-    pub every_ms: u64,
 }
 
 pub fn run(seed: u64, options: Options) -> Outcome {
@@ -79,37 +55,37 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         None => Faults::new(&mut world),
     };
     let steps = if options.steps > 0 { options.steps } else { world.rng.within(3000..=15_000) };
-    let violation = history(&mut world, &mut faults, steps).err();
-    let lives = world.oracle.lives.values();
-    let figures = Figures {
-        acknowledged: lives.clone().filter(|life| life.is_acknowledged).count() as u64,
-        calls: lives.map(|life| u64::from(life.calls)).sum(),
+    let violation = simulate(&mut world, &mut faults, steps).err();
+    let histories = world.oracle.histories.values();
+    let totals = Totals {
+        acknowledged: histories.clone().filter(|history| history.is_acknowledged).count() as u64,
+        calls: histories.map(|history| u64::from(history.calls)).sum(),
         simulated_ms: world.now_ms,
         replies: world.oracle.replies.clone(),
     };
     let violation = violation.map(|violation| (violation.invariant, violation.problem));
-    Outcome { violation, fingerprint: world.trace.fingerprint(), figures }
+    Outcome { violation, fingerprint: world.trace.fingerprint(), totals }
 }
 
-fn history(world: &mut World, faults: &mut Faults, steps: u64) -> Result<(), Violation> {
+fn simulate(world: &mut World, faults: &mut Faults, steps: u64) -> Result<(), Violation> {
     for ordinal in 0..world.size {
         let after = world.rng.within(1..=1000);
         world.at(after, Action::Start(name_of(ordinal)));
     }
-    until(world, FOUNDED_MS, "a cluster", World::is_whole)?;
+    until(world, BOOTSTRAP_MS, "a cluster", World::is_healthy)?;
     world.workload.rate = world.rng.weighted(&[(1, 5.0), (3, 20.0), (1, 80.0)]);
     for _ in 0..steps {
         faults.act(world);
         world.step()?;
     }
-    world.calm();
-    until(world, FOUNDED_MS, "a whole cluster again", World::is_whole)?;
-    until(world, FOUNDED_MS, "an answer to every proposal", |world| world.oracle.pending.is_empty())?;
+    world.end_faults();
+    until(world, BOOTSTRAP_MS, "a healthy cluster again", World::is_healthy)?;
+    until(world, BOOTSTRAP_MS, "an answer to every proposal", |world| world.oracle.pending.is_empty())?;
     for function in FUNCTIONS {
         world.scale(function, 1, 10);
-        world.insist(Command::Pause { function: id(function), paused: false });
+        world.propose_until_done(Command::Pause { function: id(function), paused: false });
     }
-    world.insist(Command::Limits(QueueQuota::default()));
+    world.propose_until_done(Command::Limits(QueueQuota::default()));
     until(world, DRAINED_MS, "empty queues", World::is_quiet)?;
     // Applied entries are readable a moment later.
     for _ in 0..100 {

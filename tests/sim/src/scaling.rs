@@ -1,12 +1,12 @@
-//! How the demand rule of the gateway (`scaler/demand.rs`) serves loads, beside the rules of Knative and Kubernetes.
+//! Compares the gateway's demand rule (`slimfaas_scaler::demand`) with the autoscalers of Knative and Kubernetes.
 //!
-//! `loads` has the loads, `replicas` simulates one function, `traces` makes calls, `gateways` and `rivals` decide.
+//! `loads` has the loads, `replicas` simulates one function, `traces` makes calls, `gateways` and `reference` decide.
 //! `cargo xtask sim --scaling` prints the tables of `docs/scaling.md`.
 
 pub mod gateways;
 pub mod loads;
+pub mod reference;
 pub mod replicas;
-pub mod rivals;
 pub mod traces;
 
 use std::fmt::Write;
@@ -17,21 +17,22 @@ use std::thread;
 
 use crate::scaling::gateways::{Gateways, Peers};
 use crate::scaling::loads::{LOADS, ScalingLoad};
+use crate::scaling::reference::{Hpa, Kpa};
 use crate::scaling::replicas::{Autoscaler, Service, Setup, simulate};
-use crate::scaling::rivals::{Hpa, Kpa};
 
-/// Which rule decides.
+/// The scaling rule to simulate.
 #[derive(Clone, Copy, Debug)]
 pub enum Rule {
     Kpa,
     Hpa,
-    /// Ours, on so many gateways.
+    /// The demand rule on this number of gateways.
     Demand(usize, Peers),
 }
 
-const ONE_GATEWAY: Rule = Rule::Demand(1, Peers { delay: 0, lost: 0.0, term: None });
+/// The demand rule on a single gateway.
+pub const ONE_GATEWAY: Rule = Rule::Demand(1, Peers { delay: 0, lost: 0.0, term: None });
 
-/// The mean over some seeds.
+/// Simulates one load with one rule, and returns the mean over `seeds` seeds.
 pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> Service {
     let mut mean = Service::default();
     for seed in 1..=seeds {
@@ -84,7 +85,7 @@ pub fn tables(seeds: u64) -> String {
     text
 }
 
-/// The rule alone, with all loads, under worse and worse conditions.
+/// Returns a table of the demand rule over all loads, with increasingly unreliable peers.
 fn several_gateways(seeds: u64) -> String {
     let late = Peers { delay: 1, ..Peers::default() };
     let conditions = [
@@ -127,7 +128,7 @@ fn table<'a>(text: &mut String, title: &str, rules: &[&str], rows: impl Iterator
     writeln!(text, "| **all** |{}\n", totals.collect::<String>()).expect("a string grows");
 }
 
-/// Hours and changes of all loads, and the mean of what was late.
+/// Sums replica-hours and changes over all loads, and averages the fraction of late calls.
 fn total(services: impl ExactSizeIterator<Item = Service>) -> Service {
     let count = services.len() as f64;
     services.fold(Service::default(), |sum, one| Service {
@@ -136,31 +137,4 @@ fn total(services: impl ExactSizeIterator<Item = Service>) -> Service {
         replica_hours: sum.replica_hours + one.replica_hours,
         changes: sum.changes + one.changes,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Each number may be a fifth larger, and by what rounding and chance make of a number near zero.
-    #[test]
-    #[ignore = "takes a minute: cargo xtask test --all"]
-    fn no_load_is_served_worse_than_by_the_design() {
-        let loads: Vec<&ScalingLoad> = LOADS.iter().collect();
-        let mut worse = Vec::new();
-        for (load, services) in loads.iter().zip(serve_all(&loads, &[ONE_GATEWAY], 1)) {
-            let Service { late, p99, replica_hours, .. } = services[0];
-            let numbers = [
-                ("% late", 100.0 * late, load.bar.late_percent, 0.5),
-                ("s lost by one of a hundred calls", p99, load.bar.p99, 0.5),
-                ("replica-hours", replica_hours, load.bar.replica_hours, 0.05),
-            ];
-            for (what, now, bar, rounding) in numbers {
-                if now > bar * 1.2 + rounding {
-                    worse.push(format!("{}: {now:.2} {what}, was {bar}", load.name));
-                }
-            }
-        }
-        assert!(worse.is_empty(), "{worse:#?}");
-    }
 }

@@ -9,7 +9,7 @@ use crate::network::Packet;
 pub struct Trace {
     hasher: crc32fast::Hasher,
     count: u64,
-    /// Where events are printed.
+    /// Destination for printed events.
     shown: Option<Box<dyn Write>>,
 }
 
@@ -17,7 +17,7 @@ pub struct Trace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint {
     pub hash: u32,
-    /// Of events and packets.
+    /// Number of events and packets.
     pub count: u64,
 }
 

@@ -7,25 +7,26 @@ use bytes::Bytes;
 use rand::Rng;
 use slimfaas_model::address::Address;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{QueuedBody, StoredHead};
-use slimfaas_model::spec::{FunctionSpec, ParallelLimits};
+use slimfaas_model::id::{RequestId, RunId};
+use slimfaas_model::request::{PayloadHead, QueuedBody};
+use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
-use slimfaas_store::state::queue::element::{Policy, RequestLocation};
+use slimfaas_store::state::queue::request::{LogPosition, Policy};
 use slimfaas_table::FunctionReport;
-use slimfaas_table::view::{Pod, PodState};
+use slimfaas_table::pod::{Pod, PodState};
 
-use crate::jobs::JOB;
-use crate::node::body_of;
 use crate::rng::SharedRng;
 
-/// The last function's elements are deleted in bulk now and then.
+/// Name of the only job.
+pub const JOB: &str = "report";
+
+/// Names of the functions. The last one's queued requests are occasionally deleted in bulk.
 pub const FUNCTIONS: [&str; 3] = ["a", "b", "scratch"];
 
-/// What an operation does with its element.
+/// The effect of an operation, as the oracle needs to know it.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum OperationKind {
     Enqueue {
         number: u64,
         retries: usize,
@@ -36,19 +37,19 @@ pub enum What {
     },
     Delete,
     Replay,
-    /// A run of the job; its id stands for the element's.
-    Run,
-    DeleteRun,
-    /// It concerns no single element.
+    /// Requests a run of the job.
+    Run(RunId),
+    DeleteRun(RunId),
+    /// Concerns no single request.
     Other,
-    /// The same, and it is repeated until it succeeds.
-    Insisted,
+    /// Concerns no single request, and is retried until it succeeds.
+    Retried,
 }
 
 #[derive(Clone, Debug)]
 pub struct Operation {
-    pub element: RequestId,
-    pub what: What,
+    pub request_id: RequestId,
+    pub what: OperationKind,
     pub command: Command,
     pub timeout: Duration,
 }
@@ -59,15 +60,15 @@ pub struct Workload {
     /// Operations per second.
     pub rate: f64,
     count: u64,
-    /// Recent elements, for further operations.
+    /// Recent requests, for further operations.
     recent: Vec<Operation>,
-    recent_runs: Vec<RequestId>,
+    recent_runs: Vec<RunId>,
 }
 
-/// The number of recent elements that are remembered.
+/// The number of recent requests that are remembered.
 const RECENT: usize = 64;
 
-const NO_ELEMENT: RequestId = RequestId([0; 16]);
+const NO_REQUEST: RequestId = RequestId([0; 16]);
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -109,25 +110,25 @@ impl Workload {
             Kind::New => self.enqueue(),
             Kind::Again => self.rng.one_of(&self.recent).cloned()?,
             Kind::Delete => {
-                let element = self.rng.one_of(&self.recent)?.element;
-                self.about(element, What::Delete, Command::Delete(element))
+                let request_id = self.rng.one_of(&self.recent)?.request_id;
+                self.about(request_id, OperationKind::Delete, Command::Delete(request_id))
             }
             Kind::Replay => {
-                let element = self.rng.one_of(&self.recent)?.element;
-                self.about(element, What::Replay, Command::Replay(element))
+                let request_id = self.rng.one_of(&self.recent)?.request_id;
+                self.about(request_id, OperationKind::Replay, Command::Replay(request_id))
             }
             Kind::ReplayAll => self.other(Command::ReplayAll { function: id("scratch"), max: 10 }),
             Kind::Pause => self.other(Command::Pause { function: self.function(), paused: self.rng.chance(0.5) }),
             Kind::Bulk if self.rng.chance(0.5) => self.other(Command::Purge { function: id("scratch"), max: 5 }),
             Kind::Bulk => self.other(Command::DeleteDead { function: id("scratch"), max: 5 }),
             Kind::Limits => {
-                let function_elements = if self.rng.chance(0.5) { 20 } else { 1000 };
-                self.other(Command::Limits(QueueQuota { function_elements, ..QueueQuota::default() }))
+                let function_requests = if self.rng.chance(0.5) { 20 } else { 1000 };
+                self.other(Command::Limits(QueueQuota { function_requests, ..QueueQuota::default() }))
             }
             Kind::Run => self.run(),
             Kind::DeleteRun => {
                 let run = *self.rng.one_of(&self.recent_runs)?;
-                self.about(run, What::DeleteRun, Command::Job(JobCommand::Delete { id: run }))
+                self.about(NO_REQUEST, OperationKind::DeleteRun(run), Command::Job(JobCommand::Delete { id: run }))
             }
         };
         Some(operation)
@@ -138,23 +139,23 @@ impl Workload {
         self.rng.chance(0.5)
     }
 
-    pub fn callback(&self, element: RequestId, succeeded: bool) -> Operation {
-        self.about(element, What::Callback { succeeded }, Command::Callback { element, succeeded })
+    pub fn callback(&self, request_id: RequestId, succeeded: bool) -> Operation {
+        self.about(request_id, OperationKind::Callback { succeeded }, Command::Callback { id: request_id, succeeded })
     }
 
     pub fn other(&self, command: Command) -> Operation {
-        self.about(NO_ELEMENT, What::Other, command)
+        self.about(NO_REQUEST, OperationKind::Other, command)
     }
 
-    pub fn insisted(&self, command: Command) -> Operation {
-        self.about(NO_ELEMENT, What::Insisted, command)
+    pub fn retried(&self, command: Command) -> Operation {
+        self.about(NO_REQUEST, OperationKind::Retried, command)
     }
 
     fn enqueue(&mut self) -> Operation {
         self.count += 1;
         let number = self.count;
-        let entropy = self.rng.roll(|rng| rng.r#gen());
-        let element = RequestId::new(number, entropy);
+        let entropy = self.rng.sample(|rng| rng.r#gen());
+        let request_id = RequestId::new(number, entropy);
         let function = self.function();
         let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
@@ -163,12 +164,12 @@ impl Workload {
             retry_statuses: vec![500],
         };
         let body = QueuedBody::Inline(body_of(number));
-        let request = StoredHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
+        let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
         let deletable = &*function.name == "scratch";
         let enqueue =
-            Enqueue { id: element, function, policy, request, place: RequestLocation::default(), body_file: None };
-        let what = What::Enqueue { number, retries, deletable };
-        let operation = self.about(element, what, Command::Enqueue(enqueue));
+            Enqueue { id: request_id, function, policy, request, position: LogPosition::default(), body_file: None };
+        let what = OperationKind::Enqueue { number, retries, deletable };
+        let operation = self.about(request_id, what, Command::Enqueue(enqueue));
         if self.recent.len() == RECENT {
             self.recent.remove(0);
         }
@@ -178,7 +179,7 @@ impl Workload {
 
     fn run(&mut self) -> Operation {
         self.count += 1;
-        let id = RequestId::new(self.count, self.rng.roll(|rng| rng.r#gen()));
+        let id = RunId::new(self.count, self.rng.sample(|rng| rng.r#gen()));
         if self.recent_runs.len() == RECENT {
             self.recent_runs.remove(0);
         }
@@ -186,12 +187,12 @@ impl Workload {
         // All runs use the job's own specification.
         let spec = Bytes::from_static(b"{}");
         let run = NewRun { id, job: self::id(JOB), spec, ttl_ms: 2000, job_max: 20, total_max: 1000 };
-        self.about(id, What::Run, Command::Job(JobCommand::Run(run)))
+        self.about(NO_REQUEST, OperationKind::Run(id), Command::Job(JobCommand::Run(run)))
     }
 
-    fn about(&self, element: RequestId, what: What, command: Command) -> Operation {
+    fn about(&self, request_id: RequestId, what: OperationKind, command: Command) -> Operation {
         let timeout = Duration::from_millis(self.rng.within(500..=10_000));
-        Operation { element, what, command, timeout }
+        Operation { request_id, what, command, timeout }
     }
 
     fn function(&self) -> FunctionId {
@@ -199,11 +200,16 @@ impl Workload {
     }
 }
 
+/// Returns the body of a simulated request, which functions check.
+pub fn body_of(number: u64) -> Bytes {
+    number.to_be_bytes().repeat(16 + usize::try_from(number % 7).expect("less than seven") * 40).into()
+}
+
 pub fn id(name: &str) -> FunctionId {
     FunctionId::new("demo", name)
 }
 
-/// A function with this many replicas, and slots of each.
+/// Describes a function with `replicas` replicas of `per_pod` slots each.
 pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
     let pod = |number: u64| Pod {
         name: format!("{name}-{number}").into(),
@@ -212,11 +218,11 @@ pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
         state: PodState::Ready,
         message: None,
     };
-    let parallel = ParallelLimits { per_function: None, per_pod: Some(per_pod) };
+    let concurrency = ConcurrencyLimits { per_function: None, per_pod: Some(per_pod) };
     FunctionReport {
         id: id(name),
         kind: WorkloadKind::Deployment,
-        spec: Arc::new(FunctionSpec { parallel, ..FunctionSpec::default() }),
+        spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
         problems: Arc::new([]),
         image: None,
         replicas_requested: u32::try_from(replicas).expect("a handful"),

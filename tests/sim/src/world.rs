@@ -1,6 +1,6 @@
 //! A simulated cluster: nodes on a network, in steps of a millisecond.
 //!
-//! It uses neither real time nor any randomness except the seed's, so that a seed determines everything.
+//! The simulation uses neither real time nor any randomness except the seed's.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,8 +11,9 @@ use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_store::Entropy;
 use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::test_util::disk::SimulatedDisk;
 
-use crate::disk::{Crash, Disk};
+use crate::disk::Crash;
 use crate::function::Functions;
 use crate::invariants::{Violation, Watch};
 use crate::jobs::Runs;
@@ -20,37 +21,37 @@ use crate::journal::{Event, Journal};
 use crate::network::{Content, Network, Packet};
 use crate::node::{Node, Parts};
 use crate::oracle::Oracle;
+use crate::planted::Planted;
 use crate::rng::SharedRng;
-use crate::run::Planted;
 use crate::trace::Trace;
-use crate::workload::{self, FUNCTIONS, Operation, What, Workload};
+use crate::workload::{self, FUNCTIONS, Operation, OperationKind, Workload};
 
-/// The longest sync of a disk without a fault.
-const DISK_PACE_MS: u64 = 2;
+/// Maximum sync latency of a healthy disk, in milliseconds.
+const DISK_LATENCY_MS: u64 = 2;
 
-/// After this time a stopping process is killed, as by the kubelet.
+/// Termination grace period in milliseconds, after which a process is killed, as by the kubelet.
 const GRACE_MS: u64 = 15_000;
 
-/// A pod name of the StatefulSet.
+/// One pod of the StatefulSet, with the state that outlives its processes.
 #[derive(Default)]
-pub struct Place {
+pub struct GatewayPod {
     pub node: Option<Node>,
-    pub disk: Disk,
-    /// As passed to the present process.
-    former_disk: Disk,
-    pub disk_pace: Arc<AtomicU64>,
-    /// The process is suspended until then.
+    pub disk: SimulatedDisk,
+    /// The disk as it was when the current process started.
+    former_disk: SimulatedDisk,
+    pub disk_latency_ms: Arc<AtomicU64>,
+    /// End of the process's pause, in simulated milliseconds.
     pub paused_until: Option<u64>,
-    /// The offset of its wall clock.
+    /// Offset of the pod's wall clock, in milliseconds.
     pub skew_ms: i64,
-    /// When the process, which is stopping, will be killed.
+    /// Time at which the terminating process is killed, in simulated milliseconds.
     pub ends_by: Option<u64>,
 }
 
-impl Place {
+impl GatewayPod {
     fn new(planted: Option<Planted>) -> Self {
         let lies = planted == Some(Planted::LyingDisks);
-        Self { disk: if lies { Disk::lying() } else { Disk::default() }, ..Self::default() }
+        Self { disk: if lies { SimulatedDisk::ignoring_syncs() } else { SimulatedDisk::default() }, ..Self::default() }
     }
 }
 
@@ -75,7 +76,7 @@ pub struct World {
     pub size: usize,
     pub rng: SharedRng,
     pub network: Network,
-    pub places: BTreeMap<Arc<str>, Place>,
+    pub pods: BTreeMap<Arc<str>, GatewayPod>,
     pub workload: Workload,
     pub oracle: Oracle,
     pub trace: Trace,
@@ -87,7 +88,7 @@ pub struct World {
     scheduled: u64,
     operations: u64,
     listed: BTreeMap<Arc<str>, Peer>,
-    /// While all nodes are being stopped: none is started before all have ended, and then this one has lost its disk.
+    /// The node that loses its disk after the current shutdown of all nodes. None restarts before all have exited.
     stopping_all: Option<Arc<str>>,
     replicas: BTreeMap<&'static str, (u64, u32)>,
     next_port: u16,
@@ -104,7 +105,7 @@ impl World {
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
         let rng = SharedRng::new(seed);
         Entropy::seed(rng.within(0..=u64::MAX));
-        let functions = Functions { rng: rng.clone(), are_well: Arc::new(AtomicBool::new(false)) };
+        let functions = Functions { rng: rng.clone(), are_healthy: Arc::new(AtomicBool::new(false)) };
         let journal = Journal::default();
         let mut network = Network::new(rng.clone());
         network.invents_answers = planted == Some(Planted::InventedAnswers);
@@ -112,7 +113,7 @@ impl World {
             now_ms: 1,
             size: 0,
             network,
-            places: BTreeMap::new(),
+            pods: BTreeMap::new(),
             workload: Workload::new(rng.clone()),
             oracle: Oracle::default(),
             trace,
@@ -135,7 +136,13 @@ impl World {
 
     /// Advances the time by a millisecond.
     pub fn step(&mut self) -> Result<(), Violation> {
-        self.now_ms += 1;
+        self.step_by(1)
+    }
+
+    /// Advances the time by `millis` in one step. Packets move and callers act once per step, so long steps suit only
+    /// an idle cluster.
+    pub fn step_by(&mut self, millis: u64) -> Result<(), Violation> {
+        self.now_ms += millis;
         let rest = self.later.split_off(&(self.now_ms + 1, 0));
         for action in std::mem::replace(&mut self.later, rest).into_values() {
             self.act(action);
@@ -153,8 +160,8 @@ impl World {
         self.settle_events()?;
         self.come_back_from_stop();
         self.unopened.take().map_or(Ok(()), Err)?;
-        for place in self.places.values() {
-            let Some(node) = &place.node else { continue };
+        for pod in self.pods.values() {
+            let Some(node) = &pod.node else { continue };
             self.watch.node(node, &self.oracle)?;
         }
         Ok(())
@@ -205,16 +212,16 @@ impl World {
     }
 
     pub fn node(&self, name: &str) -> Option<&Node> {
-        self.places.get(name).and_then(|place| place.node.as_ref())
+        self.pods.get(name).and_then(|pod| pod.node.as_ref())
     }
 
     pub fn running(&self) -> Vec<Arc<str>> {
-        self.places.iter().filter(|(_, place)| place.node.is_some()).map(|(name, _)| Arc::clone(name)).collect()
+        self.pods.iter().filter(|(_, pod)| pod.node.is_some()).map(|(name, _)| Arc::clone(name)).collect()
     }
 
     /// The node that considers itself the leader; of several, the one with the latest term.
     pub fn leader(&self) -> Option<Arc<str>> {
-        let nodes = self.places.values().filter_map(|place| place.node.as_ref());
+        let nodes = self.pods.values().filter_map(|pod| pod.node.as_ref());
         let leaders = nodes.filter(|node| node.store.role().borrow().leads);
         leaders.max_by_key(|node| node.store.role().borrow().term).map(|node| Arc::clone(&node.name))
     }
@@ -224,29 +231,29 @@ impl World {
     /// Starts a process with a new address, if none runs.
     pub fn start(&mut self, name: &Arc<str>) {
         let planted = self.planted;
-        let place = self.places.entry(Arc::clone(name)).or_insert_with(|| Place::new(planted));
-        if place.node.is_some() || self.stopping_all.is_some() {
+        let pod = self.pods.entry(Arc::clone(name)).or_insert_with(|| GatewayPod::new(planted));
+        if pod.node.is_some() || self.stopping_all.is_some() {
             return;
         }
-        place.former_disk = place.disk.copy();
+        pod.former_disk = pod.disk.copy();
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        place.disk_pace.store(DISK_PACE_MS, Ordering::Relaxed);
-        (place.paused_until, place.ends_by) = (None, None);
+        pod.disk_latency_ms.store(DISK_LATENCY_MS, Ordering::Relaxed);
+        (pod.paused_until, pod.ends_by) = (None, None);
         self.listed.insert(Arc::clone(name), Peer { name: Arc::clone(name), address: at, ready: true });
         let parts = Parts {
             name: Arc::clone(name),
             at,
-            disk: place.disk.clone(),
+            disk: pod.disk.clone(),
             peers: self.listed.values().cloned().collect(),
             desired: DesiredNodes::named((0..self.size).map(name_of)),
             rng: self.rng.clone(),
             journal: self.journal.clone(),
             functions: self.functions.clone(),
             runs: self.runs.clone(),
-            disk_pace: Arc::clone(&place.disk_pace),
+            disk_latency_ms: Arc::clone(&pod.disk_latency_ms),
             now_ms: self.now_ms,
-            skew_ms: place.skew_ms,
+            skew_ms: pod.skew_ms,
             repeats_effects: planted == Some(Planted::RepeatedEffects),
         };
         self.watch.forget(name);
@@ -261,7 +268,7 @@ impl World {
         for (function, (replicas, per_pod)) in &self.replicas {
             node.table.put(workload::report(function, *replicas, *per_pod));
         }
-        place.node = Some(node);
+        pod.node = Some(node);
         self.fault(format!("{name} starts at {at}"));
         self.show_runs(Arc::clone(name));
         self.publish();
@@ -269,34 +276,33 @@ impl World {
 
     /// Kills a process, with or without its machine, and with or without the loss of its disk.
     pub fn crash(&mut self, name: &str, crash: Crash, loses_disk: bool) {
-        let Some(place) = self.places.get_mut(name) else { return };
-        let Some(node) = place.node.take() else { return };
-        place.disk = node.crash(crash, &self.rng);
+        let Some(pod) = self.pods.get_mut(name) else { return };
+        let Some(node) = pod.node.take() else { return };
+        pod.disk = node.crash(crash, &self.rng);
         if loses_disk {
-            place.disk = Place::new(self.planted).disk;
+            pod.disk = GatewayPod::new(self.planted).disk;
         } else if self.planted == Some(Planted::OldDisks) {
-            place.disk = place.former_disk.copy();
+            pod.disk = pod.former_disk.copy();
         }
-        place.paused_until = None;
+        pod.paused_until = None;
         self.fault(format!("{name} is killed: {crash:?}, loses its disk: {loses_disk}"));
         for operation in self.oracle.crashed(name) {
             self.ask_again(operation);
         }
     }
 
-    /// Stops a process in an orderly way.
+    /// Stops a process gracefully.
     pub fn stop(&mut self, name: &str) {
         let now_ms = self.now_ms;
-        let Some(place) = self.places.get_mut(name) else { return };
-        if let (Some(node), None) = (&mut place.node, place.ends_by) {
+        let Some(pod) = self.pods.get_mut(name) else { return };
+        if let (Some(node), None) = (&mut pod.node, pod.ends_by) {
             node.stop();
-            place.ends_by = Some(now_ms + GRACE_MS);
+            pod.ends_by = Some(now_ms + GRACE_MS);
             self.fault(format!("{name} is asked to end"));
         }
     }
 
-    /// Stops all nodes in an orderly way, each at a time within `spread_ms`. Once none runs, one disk is lost, and all
-    /// return.
+    /// Stops all nodes gracefully within `spread_ms`. Once none runs, one disk is lost and all restart.
     pub fn stop_all(&mut self, spread_ms: u64, loses_disk: &Arc<str>) {
         self.fault(format!("all are stopped within {spread_ms} ms, and {loses_disk} loses its disk"));
         self.stopping_all = Some(Arc::clone(loses_disk));
@@ -314,9 +320,9 @@ impl World {
         if self.stopping_all.is_none() || !self.running().is_empty() {
             return;
         }
-        let lost = self.stopping_all.take().and_then(|lost| self.places.get_mut(&lost));
-        if let Some(place) = lost {
-            place.disk = Place::new(self.planted).disk;
+        let lost = self.stopping_all.take().and_then(|lost| self.pods.get_mut(&lost));
+        if let Some(pod) = lost {
+            pod.disk = GatewayPod::new(self.planted).disk;
         }
         for ordinal in 0..self.size {
             let after = self.rng.within(1..=3000);
@@ -355,32 +361,31 @@ impl World {
 
     fn run_nodes(&mut self) {
         let now_ms = self.now_ms;
-        for place in self.places.values_mut() {
-            let Some(node) = &place.node else { continue };
-            match place.paused_until {
+        for pod in self.pods.values_mut() {
+            let Some(node) = &pod.node else { continue };
+            match pod.paused_until {
                 Some(until) if until > now_ms => continue,
                 Some(_) => {
-                    place.paused_until = None;
-                    node.resume(now_ms, place.skew_ms);
+                    pod.paused_until = None;
+                    node.resume(now_ms, pod.skew_ms);
                 }
                 None => {}
             }
-            node.run_until(now_ms, place.skew_ms);
+            node.run_until(now_ms, pod.skew_ms);
             for packet in node.take_sent() {
                 self.trace.packet(now_ms, &packet);
                 self.network.send(now_ms, packet);
             }
         }
-        let overdue = |place: &Place| place.ends_by.is_some_and(|by| by <= now_ms) && place.node.is_some();
-        let late: Vec<_> =
-            self.places.iter().filter(|(_, place)| overdue(place)).map(|(name, _)| Arc::clone(name)).collect();
+        let overdue = |pod: &GatewayPod| pod.ends_by.is_some_and(|by| by <= now_ms) && pod.node.is_some();
+        let late: Vec<_> = self.pods.iter().filter(|(_, pod)| overdue(pod)).map(|(name, _)| Arc::clone(name)).collect();
         for name in late {
             self.crash(&name, Crash::Process, false);
         }
     }
 
     fn deliver(&mut self, packet: Packet) {
-        let nodes = self.places.values().filter_map(|place| place.node.as_ref());
+        let nodes = self.pods.values().filter_map(|pod| pod.node.as_ref());
         match nodes.into_iter().find(|node| node.at == packet.to) {
             Some(node) => node.receive(packet),
             None if matches!(packet.content, Content::Call(_)) => {
@@ -406,8 +411,8 @@ impl World {
 
     fn ask_again(&mut self, operation: Operation) {
         let asks_again = match operation.what {
-            What::Enqueue { .. } => self.workload.asks_again(),
-            What::Insisted => true,
+            OperationKind::Enqueue { .. } => self.workload.asks_again(),
+            OperationKind::Retried => true,
             _ => false,
         };
         if asks_again {
@@ -421,8 +426,8 @@ impl World {
         for event in &events {
             self.trace.event(self.now_ms, event);
             match event {
-                Event::CallsBack { element, after_ms, succeeded } => {
-                    let callback = self.workload.callback(*element, *succeeded);
+                Event::CallsBack { request_id, after_ms, succeeded } => {
+                    let callback = self.workload.callback(*request_id, *succeeded);
                     self.at(*after_ms, Action::Ask(Box::new(callback)));
                 }
                 Event::Replied { operation, reply, .. } if reply.is_err() => {
@@ -436,9 +441,9 @@ impl World {
         self.watch.events(&mut self.oracle, &events)
     }
 
-    /// A process that ended by itself closed its files.
+    /// Removes a process that has completed its graceful shutdown.
     fn ended(&mut self, name: &Arc<str>) {
-        if self.places.get(name).is_some_and(|place| place.ends_by.is_some()) {
+        if self.pods.get(name).is_some_and(|pod| pod.ends_by.is_some()) {
             self.crash(name, Crash::Process, false);
         }
     }
@@ -447,31 +452,31 @@ impl World {
 
     pub fn heal(&mut self) {
         self.network.heal();
-        self.network.weather = crate::network::Weather::FAIR;
-        for place in self.places.values_mut() {
-            place.disk_pace.store(DISK_PACE_MS, Ordering::Relaxed);
+        self.network.conditions = crate::network::NetworkConditions::HEALTHY;
+        for pod in self.pods.values_mut() {
+            pod.disk_latency_ms.store(DISK_LATENCY_MS, Ordering::Relaxed);
         }
-        self.fault("network and disks are well".to_owned());
+        self.fault("network and disk faults end".to_owned());
     }
 
     /// Ends all faults, and starts all nodes.
-    pub fn calm(&mut self) {
+    pub fn end_faults(&mut self) {
         self.heal();
         for ordinal in 0..self.size {
             self.start(&name_of(ordinal));
         }
-        self.functions.are_well.store(true, Ordering::Relaxed);
-        self.runs.be_well();
+        self.functions.are_healthy.store(true, Ordering::Relaxed);
+        self.runs.end_faults();
         self.workload.rate = 0.0;
-        for place in self.places.values_mut() {
-            place.paused_until = place.paused_until.map(|_| self.now_ms);
-            place.skew_ms = 0;
+        for pod in self.pods.values_mut() {
+            pod.paused_until = pod.paused_until.map(|_| self.now_ms);
+            pod.skew_ms = 0;
         }
     }
 
-    /// Whether nothing is in progress or waiting any more.
+    /// Returns whether nothing is in progress or waiting any more.
     pub fn is_quiet(&self) -> bool {
-        let nodes = || self.places.values().filter_map(|place| place.node.as_ref());
+        let nodes = || self.pods.values().filter_map(|pod| pod.node.as_ref());
         let applied: std::collections::BTreeSet<_> = nodes().map(|node| *node.store.applied().borrow()).collect();
         let is_drained = |node: &Node| node.store.queues().iter().all(|queue| queue.pending() == 0);
         let runs_ended = |node: &Node| {
@@ -483,14 +488,14 @@ impl World {
     }
 
     /// Repeats the operation until it succeeds.
-    pub fn insist(&mut self, command: Command) {
-        let operation = self.workload.insisted(command);
+    pub fn propose_until_done(&mut self, command: Command) {
+        let operation = self.workload.retried(command);
         self.ask(operation);
     }
 
-    /// Whether all nodes run and vote.
-    pub fn is_whole(&self) -> bool {
-        let nodes: Vec<&Node> = self.places.values().filter_map(|place| place.node.as_ref()).collect();
+    /// Returns whether all nodes run and vote.
+    pub fn is_healthy(&self) -> bool {
+        let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
         let votes = |node: &Node| {
             let role = node.store.role().borrow().clone();
             role.votes && role.voters == self.size && role.leader.is_some()
@@ -502,8 +507,8 @@ impl World {
     pub fn situation(&self) -> String {
         let mut text =
             format!("{} proposals without a reply, {} actions to come", self.oracle.pending.len(), self.later.len());
-        for (name, place) in &self.places {
-            let Some(node) = &place.node else { continue };
+        for (name, pod) in &self.pods {
+            let Some(node) = &pod.node else { continue };
             let role = node.store.role().borrow().clone();
             let queues = node.store.queues().into_iter().filter(|queue| queue.pending() > 0);
             let queues: Vec<_> = queues
@@ -519,7 +524,7 @@ impl World {
     }
 
     pub fn end(&mut self) -> Result<(), Violation> {
-        let nodes: Vec<&Node> = self.places.values().filter_map(|place| place.node.as_ref()).collect();
+        let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
         self.watch.end(&nodes, &self.oracle)
     }
 }

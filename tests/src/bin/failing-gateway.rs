@@ -1,5 +1,4 @@
-//! The gateway, in front of a fixed list of functions, with a worker that panics at SIGUSR1. The rest is what production
-//! runs.
+//! The production gateway for a fixed list of functions, with a worker that panics on SIGUSR1.
 
 use anyhow::{Result, anyhow, bail};
 use slimfaas_config::ClusterSource;

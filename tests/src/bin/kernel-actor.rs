@@ -1,5 +1,5 @@
-//! A process that kernel tests put into a cgroup and a network namespace. It does what its standard input says, a line
-//! at a time, and answers each with a line: what was asked for, or `error` and why.
+//! A process that kernel tests put into a cgroup and a network namespace. It reads one command per line from stdin, and
+//! prints one line for each: the result, or `error` and the reason.
 #![expect(
     clippy::disallowed_methods,
     reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
@@ -14,8 +14,10 @@ use anyhow::{Context, Result, bail};
 use slimfaas_runtime::net::socket_options::{keep_syns, kernel_caller};
 use slimfaas_tests::forge;
 
-/// For what must come; what must not is waited for as long as a second SYN takes.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for expected connections and data.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a forged request, which elapses in full when its SYN is dropped.
+const FORGE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Default)]
@@ -84,7 +86,7 @@ impl Actor {
                 let (from, to): (SocketAddrV4, SocketAddrV4) = (from.parse()?, to.parse()?);
                 let option = forge::from_hex(option).context("the option is no hexadecimal")?;
                 let request = request(path, "-");
-                let answer = forge::exchange(from, to, isn.parse()?, &option, request.as_bytes(), TIMEOUT)?;
+                let answer = forge::exchange(from, to, isn.parse()?, &option, request.as_bytes(), FORGE_TIMEOUT)?;
                 answer.map_or_else(|| Ok("ignored".to_owned()), |head| status(&head))
             }
             _ => bail!("unknown command {line:?}"),
@@ -150,7 +152,7 @@ impl Actor {
         Ok("serving".to_owned())
     }
 
-    /// Asks so often who opened the connection that was accepted last; says how many nanoseconds one question took.
+    /// Looks up the caller of the last accepted connection `count` times; returns the nanoseconds per lookup.
     fn question(&self, count: u32) -> Result<String> {
         let stream = self.accepted.as_ref().context("nothing was accepted")?;
         let start = Instant::now();
@@ -206,8 +208,7 @@ fn knock(address: SocketAddr, time: Duration) -> Result<String> {
     Ok(format!("{tried} {answered}"))
 }
 
-/// The status of the answer to a request on a connection of its own; `forwarded` is what it says of where it comes
-/// from, `-` for nothing.
+/// Sends a request on a new connection and returns its status. `forwarded` is a spoofed client address, or `-`.
 fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
     let mut stream = match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
         Ok(stream) => stream,
@@ -240,7 +241,7 @@ fn unconnected(error: io::Error) -> Result<String> {
     }
 }
 
-/// Opens so many connections, one after the other; says how long each took, in nanoseconds, in order of time.
+/// Opens `count` connections in sequence; returns the duration of each, in nanoseconds.
 fn measure(address: SocketAddr, count: u32) -> Result<String> {
     let mut times = Vec::new();
     for _ in 0..count {
@@ -253,7 +254,7 @@ fn measure(address: SocketAddr, count: u32) -> Result<String> {
     Ok(times.iter().map(u128::to_string).collect::<Vec<_>>().join(" "))
 }
 
-/// Sends for so long; says how many bytes a second went out.
+/// Sends data for `time`; returns the throughput in bytes per second.
 fn pump(address: SocketAddr, time: Duration) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     let bytes = vec![0; 1 << 17];

@@ -1,5 +1,5 @@
-//! Freezes a process, pages its memory out as the node agent does, and looks whether it comes back: `pager POD`, the
-//! cgroup of a pod with the container `container`. The process also reads the disk `/dev/zram1`.
+//! Freezes a process, pages its memory out as the node agent does, and verifies the memory after the thaw. Usage:
+//! `pager POD`, the cgroup of a pod with the container `container`. The process also reads the disk `/dev/zram1`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -21,10 +21,10 @@ fn main() -> Result<()> {
 /// Fills memory, and checks it after the next line of the input.
 fn use_memory(pod: &str) -> Result<()> {
     fs::write(format!("{pod}/container/cgroup.procs"), std::process::id().to_string())?;
-    // Not all equal: such pages take no room.
+    // The words differ, since zram stores same-filled pages without using memory.
     let word = |at: usize| (at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let words: Vec<u64> = (0..BYTES / 8).map(word).collect();
-    // The kernel forgets what it has read of a disk once that is closed.
+    // The kernel drops a block device's page cache when the device is closed.
     let mut disk = fs::File::open("/dev/zram1")?;
     std::io::copy(&mut disk, &mut std::io::sink())?;
     println_now("ready")?;

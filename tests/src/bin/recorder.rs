@@ -1,5 +1,5 @@
-//! A function that writes the place of each record of Kafka that it gets to a file: `recorder FILE [MILLISECONDS]`, with
-//! the time that each call takes.
+//! A function that appends the partition, offset, key and request id of each Kafka record to a file. Usage:
+//! `recorder FILE [MILLISECONDS]`, with the duration of each call.
 #![expect(clippy::disallowed_methods, reason = "the suites own their environment and clock")]
 
 use std::fs::OpenOptions;
@@ -19,9 +19,9 @@ fn main() -> Result<()> {
     let file = Mutex::new(OpenOptions::new().create(true).append(true).open(path)?);
     let backend = Backend::start_at(loopback(port), move |request: &Request| {
         let names = ["kafka-partition", "kafka-offset", "kafka-key", "slimfaas-element-id"];
-        let [partition, offset, key, element] = names.map(|name| request.header(name).unwrap_or("-"));
+        let [partition, offset, key, id] = names.map(|name| request.header(name).unwrap_or("-"));
         if offset != "-" {
-            let line = format!("{partition} {offset} {key} {element}\n");
+            let line = format!("{partition} {offset} {key} {id}\n");
             let mut file = file.lock().expect("no thread panics");
             file.write_all(line.as_bytes()).expect("the test's directory has room");
             drop(file);

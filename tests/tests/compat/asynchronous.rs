@@ -1,4 +1,4 @@
-//! Routes 2 and 3: asynchronous calls and their callbacks.
+//! Asynchronous calls and their callbacks.
 
 use anyhow::{Context, Result};
 use slimfaas_tests::http1::eventually;
@@ -12,7 +12,7 @@ fn a_call_is_accepted_with_its_id() -> Result<()> {
         fixture.backend.forget();
         let answer = fixture.call(method, "/async-function/open/a?b=c")?;
         let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();
-        // The seed says 201 in one place; 202 is what the original does.
+
         let expected =
             format!("HTTP/1.1 202 Accepted\r\nslimfaas-element-id: {id}\r\ncontent-length: 0\r\ndate: \r\n\r\n");
         assert_eq!(answer.without_date(), expected, "{method}");
@@ -22,11 +22,11 @@ fn a_call_is_accepted_with_its_id() -> Result<()> {
         let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
         assert_eq!(got.line(), format!("{method} /a?b=c HTTP/1.1"));
         for (name, value) in [
-            // Differs: the original sends these with a body only.
+            // Differs: SlimFaas (.NET) sends these with a body only.
             ("slimfaas-element-id", id.as_str()),
-            // Its documents count from 0, its code from 1.
+            // The documentation of SlimFaas (.NET) counts from 0, but its code counts from 1.
             ("slimfaas-try-number", "1"),
-            // Differs: the original has it the wrong way round when there are retries.
+            // Differs: SlimFaas (.NET) has it the wrong way round when there are retries.
             ("slimfaas-last-try", "true"),
         ] {
             assert_eq!(got.header(name), Some(value), "{method} {name}");
@@ -37,12 +37,12 @@ fn a_call_is_accepted_with_its_id() -> Result<()> {
 }
 
 #[test]
-fn what_is_absent_or_private_is_not_stored() -> Result<()> {
+fn does_not_queue_for_unknown_or_private_targets() -> Result<()> {
     let fixture = Fixture::start()?;
     for target in [
         "/async-function/absent/x",
         "/async-function/closed/x",
-        // Differs: no private path is private to the original's asynchronous calls.
+        // Differs: SlimFaas (.NET) ignores private paths for asynchronous calls.
         "/async-function/open/admin/x",
         "/async-function/",
     ] {
@@ -57,7 +57,7 @@ fn accepts_callbacks() -> Result<()> {
     let fixture = Fixture::start()?;
     let ok = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\ndate: \r\n\r\n";
     for status in ["success", "SUCCESS", "failure", "anything"] {
-        let id = fixture.stored("/async-function/open/status/202")?;
+        let id = fixture.enqueue("/async-function/open/status/202")?;
         assert_eq!(fixture.exact("POST", &format!("/async-function-callback/open/{id}/{status}"))?, ok, "{status}");
         // Also a second time, and for unknown ids.
         assert_eq!(fixture.exact("POST", &format!("/async-function-callback/open/{id}/{status}"))?, ok, "{status}");

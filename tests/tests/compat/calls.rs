@@ -1,4 +1,4 @@
-//! Route 1: synchronous calls.
+//! Synchronous calls.
 
 use anyhow::Result;
 use slimfaas_tests::gateway::{Fixed, claim_ports, loopback};
@@ -14,7 +14,7 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
             ("/function/open", "/"),
             ("/function/open/", "/"),
             ("/function/open/a/b?c=d", "/a/b?c=d"),
-            // Differs: the original loses a trailing slash.
+            // Differs: SlimFaas (.NET) loses a trailing slash.
             ("/function/open/a/", "/a/"),
             // Differs: also `{name}.{namespace}`, since functions of several namespaces are served.
             ("/function/open.default/a", "/a"),
@@ -35,7 +35,7 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
     }
     for status in [204, 301, 400, 404, 500, 503] {
         let answer = fixture.call("GET", &format!("/function/open/status/{status}"))?;
-        // Differs: the original follows redirects itself; here the client gets them.
+        // Differs: SlimFaas (.NET) follows redirects itself; here the client gets them.
         assert_eq!((answer.status, answer.header("x-own")), (status, Some("1")));
         assert_eq!(answer.header("content-type"), None, "no problem of the gateway's own");
     }
@@ -43,16 +43,16 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
 }
 
 #[test]
-fn what_is_absent_or_private_is_an_empty_404() -> Result<()> {
+fn unknown_and_private_targets_get_an_empty_404() -> Result<()> {
     let fixture = Fixture::start()?;
     for target in [
         "/function/absent",
         "/function/absent/path",
         "/function/closed/x",
         "/function/open/admin",
-        // Differs: the original compares rules with upper-case letters to lower-cased paths, so this path is public.
+        // Differs: SlimFaas (.NET) lower-cases the path but not the rule, so this path can be public there.
         "/function/open/ADMIN",
-        // Differs: the original also opens everything to callers that claim the address of a pod.
+        // Differs: SlimFaas (.NET) also opens everything to callers that claim the address of a pod.
         "/function/open/admin/x?X-Forwarded-For=127.0.0.1",
         "/function/Open/x",
         "/function/",
@@ -71,7 +71,7 @@ fn what_is_absent_or_private_is_an_empty_404() -> Result<()> {
 #[test]
 fn a_function_that_cannot_be_reached_is_a_503() -> Result<()> {
     let gateway = Fixed::at(loopback(claim_ports(1)?)).start()?;
-    // Differs: the original's 503 is empty; here it says why, and when to try again.
+    // Differs: the 503 of SlimFaas (.NET) is empty; here it says why, and when to try again.
     let body = r#"{"detail":"no replica of the function accepts connections","status":503,"title":"Service Unavailable","type":"urn:slimfaas:problem:connect-failed"}"#;
     assert_eq!(
         http1::get(gateway.address, "/function/f/x")?.without_date(),

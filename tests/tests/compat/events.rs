@@ -1,4 +1,4 @@
-//! Route 10, and `/events` besides, which the original has not.
+//! Events: `/publish-event`, and `/events`, which SlimFaas (.NET) does not have.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn publishing_is_a_204() -> Result<()> {
         for (target, seen) in [
             ("/publish-event/reload", "/"),
             ("/publish-event/reload/a/b?c=d", "/a/b?c=d"),
-            // Differs: the original loses a trailing slash.
+            // Differs: SlimFaas (.NET) loses a trailing slash.
             ("/publish-event/reload/a/", "/a/"),
         ] {
             fixture.backend.forget();
@@ -23,7 +23,7 @@ fn publishing_is_a_204() -> Result<()> {
             assert_eq!(answer.without_date(), NO_CONTENT, "{method} {target}");
             let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
             assert_eq!(got.line(), format!("{method} {seen} HTTP/1.1"));
-            // Differs: the original drops bodies of GET and the like, and many headers.
+            // Differs: SlimFaas (.NET) drops bodies of GET and the like, and many headers.
             assert_eq!(
                 (&*got.body, got.header("x-one"), got.header("accept")),
                 (&b"body"[..], Some("1"), Some("text/html"))
@@ -50,7 +50,7 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
     ] {
         assert_eq!(fixture.exact("POST", target)?, NOT_FOUND, "{target}");
     }
-    // Differs: the original believes it.
+    // Differs: SlimFaas (.NET) trusts this header.
     assert_eq!(
         fixture.send("POST", "/publish-event/secret", "X-Forwarded-For: 127.0.0.1\r\n", "")?.without_date(),
         NOT_FOUND
@@ -58,7 +58,7 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
     Ok(())
 }
 
-/// Differs: the original only logs the outcome of deliveries.
+/// Differs: SlimFaas (.NET) only logs the outcome of deliveries.
 #[test]
 fn returns_delivery_outcomes_on_request() -> Result<()> {
     let fixture = Fixture::start()?;

@@ -9,9 +9,9 @@ use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{self, Answer, eventually};
 use slimfaas_tests::process::Scratch;
 
-pub(super) const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
-/// Of an administrator.
+/// The administrator's token.
 pub(super) const TOKEN: &str = "compat-compat-compat-compat-compat";
 
 /// The exact response for anything that does not exist or that the caller may not see.
@@ -43,8 +43,7 @@ impl Fixture {
             .function("closed", &url, &json!({"SlimFaas/DefaultVisibility": "Private"}))
             .set("SlimFaas__Store__Directory", store.path().join("store").display())
             .set("SlimFaas__AdminTokenFile", token.display())
-            .start()?;
-        eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+            .start_ready()?;
         Ok(Self { gateway, backend, _store: store })
     }
 
@@ -52,7 +51,7 @@ impl Fixture {
         http1::call(self.gateway.address, method, target)
     }
 
-    /// All bytes of the answer, but for when it was sent.
+    /// Returns the whole response with the value of `date` removed.
     pub(super) fn exact(&self, method: &str, target: &str) -> Result<String> {
         Ok(self.call(method, target)?.without_date())
     }
@@ -67,8 +66,8 @@ impl Fixture {
         self.send(method, target, &format!("Authorization: Bearer {TOKEN}\r\n"), "")
     }
 
-    /// Stores a call and waits until its function has it. Its id.
-    pub(super) fn stored(&self, target: &str) -> Result<String> {
+    /// Queues a request, waits until the function has received it, and returns its id.
+    pub(super) fn enqueue(&self, target: &str) -> Result<String> {
         self.backend.forget();
         let answer = self.call("POST", target)?;
         let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();

@@ -1,4 +1,4 @@
-//! Routes 25 and 26: health and metrics.
+//! Health, readiness and metrics.
 
 use anyhow::Result;
 
@@ -13,17 +13,17 @@ fn health_and_readiness() -> Result<()> {
             "HTTP/1.1 200 OK\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: {length}\r\ndate: \r\n\r\n{body}"
         );
         assert_eq!(fixture.exact("GET", target)?, expected);
-        // Differs: the original takes any method; a probe that changes something is a mistake.
+        // Differs: SlimFaas (.NET) takes any method; a probe that changes something is a mistake.
         assert_eq!(fixture.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
     }
     Ok(())
 }
 
 #[test]
-fn metrics_have_the_originals_names() -> Result<()> {
+fn metrics_have_the_dotnet_names() -> Result<()> {
     let fixture = Fixture::start()?;
     assert_eq!(fixture.call("GET", "/function/open/x")?.status, 200);
-    let _id = fixture.stored("/async-function/open/x")?;
+    let _id = fixture.enqueue("/async-function/open/x")?;
     let answer = fixture.call("GET", "/metrics")?;
     assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
     let text = answer.text();

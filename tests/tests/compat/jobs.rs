@@ -1,4 +1,4 @@
-//! Jobs and their schedules: routes 11 to 19, to the byte.
+//! Jobs and their schedules, checked byte for byte.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use slimfaas_tests::process::Scratch;
 
 use super::fixture::{NOT_FOUND, not_allowed};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 const TOKEN: &str = "compat-jobs-compat-jobs-compat-jobs";
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\ndate: \r\n\r\n";
 
-/// `open`, of which one runs at a time and never ends, and `closed`, which is for callers inside.
+/// Manifest with the public job `open`, which never ends and runs one at a time, and the private job `closed`.
 const JOBS: &str = "\
 schemaVersion: 1
 name: compat
@@ -60,7 +60,7 @@ impl Fixture {
         connection.answer()
     }
 
-    /// An administrator may ask for what callers inside may.
+    /// Sends a request as an administrator, with the permissions of an internal caller.
     fn send_as_admin(&self, method: &str, path: &str, body: &str) -> Result<Answer> {
         self.send_as(&format!("authorization: Bearer {TOKEN}\r\n"), method, path, body)
     }
@@ -69,9 +69,9 @@ impl Fixture {
         self.send_as("", method, path, body)
     }
 
-    /// All bytes, but for what differs from run to run.
+    /// Returns the whole response, with placeholders for the values that vary between runs.
     fn exact(&self, method: &str, path: &str, body: &str) -> Result<String> {
-        Ok(blurred(&self.send(method, path, body)?.without_date()))
+        Ok(masked(&self.send(method, path, body)?.without_date()))
     }
 
     fn id(&self, method: &str, path: &str, body: &str) -> Result<String> {
@@ -90,8 +90,8 @@ fn id_of(answer: &Answer) -> Result<String> {
     Ok(id["Id"].as_str().context("an Id")?.to_owned())
 }
 
-/// Ids, ticks of .NET, seconds since 1970, and the last part of a run's name, each by its kind.
-fn blurred(text: &str) -> String {
+/// Replaces ids, .NET ticks, Unix timestamps and the suffix of a run's name with placeholders.
+fn masked(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -114,7 +114,7 @@ fn blurred(text: &str) -> String {
     out
 }
 
-/// `length`: of the body as it was sent.
+/// Returns the expected JSON response; `length` is the body's size in bytes before masking.
 fn json(status: &str, length: usize, body: &str) -> String {
     let head = "content-type: application/json; charset=utf-8";
     format!("HTTP/1.1 {status}\r\n{head}\r\ncontent-length: {length}\r\ndate: \r\n\r\n{body}")
@@ -134,12 +134,12 @@ fn invalid(detail: &str) -> String {
 }
 
 fn full(limit: &str) -> String {
-    let detail = format!("too many requests are stored already: the limit is {limit}");
+    let detail = format!("too many requests are queued: the limit is {limit}");
     problem("429 Too Many Requests", "queue-full", "retry-after: 5\r\n", &detail)
 }
 
 #[test]
-fn runs_are_asked_for_listed_and_deleted() -> Result<()> {
+fn creates_lists_and_deletes_runs() -> Result<()> {
     let fixture = Fixture::start()?;
     assert_eq!(fixture.exact("GET", "/job/open", "")?, json("200 OK", 2, "[]"));
     assert_eq!(fixture.exact("POST", "/job/open", "{}")?, json("202 Accepted", 45, r#"{"Id":"<id>"}"#));
@@ -148,27 +148,27 @@ fn runs_are_asked_for_listed_and_deleted() -> Result<()> {
     let second = id_of(&fixture.send_as_admin("POST", "/job/OPEN", r#"{"Args": ["1"], "Image": "repo/open:2"}"#)?)?;
     fixture.send("POST", "/job/open", "{}")?;
     let running = r#"{"Name":"open-slimfaas-job-<run>","Status":"Running","Id":"<id>","PositionInQueue":-1,"InQueueTimestamp":<ticks>,"StartTimestamp":<ticks>}"#;
-    let queued = |place: u32| {
+    let queued = |position: u32| {
         format!(
-            r#"{{"Name":"open","Status":"Queued","Id":"<id>","PositionInQueue":{place},"InQueueTimestamp":<ticks>,"StartTimestamp":-1}}"#
+            r#"{{"Name":"open","Status":"Queued","Id":"<id>","PositionInQueue":{position},"InQueueTimestamp":<ticks>,"StartTimestamp":-1}}"#
         )
     };
     let all = format!("[{running},{},{}]", queued(0), queued(1));
     let listed = fixture.send("GET", "/job/open", "")?;
-    assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), &all));
-    // Differs: the original has no limit.
+    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), &all));
+    // Differs: SlimFaas (.NET) has no limit.
     assert_eq!(fixture.exact("POST", "/job/open", "{}")?, full("job_runs"));
     assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, OK);
     assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, NOT_FOUND);
     assert_eq!(fixture.exact("DELETE", "/job/open/1", "")?, NOT_FOUND);
     let all = format!("[{running},{}]", queued(0));
     let listed = fixture.send("GET", "/job/open", "")?;
-    assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), &all));
+    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), &all));
     Ok(())
 }
 
 #[test]
-fn the_state_of_all_jobs() -> Result<()> {
+fn reports_the_state_of_all_jobs() -> Result<()> {
     let fixture = Fixture::start()?;
     fixture.send("POST", "/job/open", "{}")?;
     fixture.wait_running()?;
@@ -184,7 +184,7 @@ fn the_state_of_all_jobs() -> Result<()> {
     for path in ["/jobs/status", "/status-jobs"] {
         let answer = fixture.send("GET", path, "")?;
         let expected = json("200 OK", answer.body.len(), &format!("[{closed},{open}]"));
-        assert_eq!(blurred(&answer.without_date()), expected);
+        assert_eq!(masked(&answer.without_date()), expected);
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ fn schedules_are_made_listed_and_deleted() -> Result<()> {
     let id = fixture.id("POST", "/job-schedules/open", r#"{"Schedule": "*/5 * * * 1-5", "Args": ["42"]}"#)?;
     let row = r#"[{"Id":"<id>","Schedule":"*/5 * * * 1-5","Args":["42"],"Image":"","BackoffLimit":1,"TtlSecondsAfterFinished":600,"RestartPolicy":"Never"}]"#;
     let listed = fixture.send("GET", "/job-schedules/open", "")?;
-    assert_eq!(blurred(&listed.without_date()), json("200 OK", listed.body.len(), row));
+    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), row));
     let body = r#"{"Schedule": "* * * * *"}"#;
     assert_eq!(fixture.exact("POST", "/job-schedules/open", body)?, full("job_schedules"));
     let gone = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
@@ -207,7 +207,7 @@ fn schedules_are_made_listed_and_deleted() -> Result<()> {
 }
 
 #[test]
-fn what_a_run_writes() -> Result<()> {
+fn returns_the_log_of_a_run() -> Result<()> {
     let fixture = Fixture::start()?;
     let id = fixture.id("POST", "/job/open", "{}")?;
     fixture.wait_running()?;
@@ -224,7 +224,7 @@ fn what_a_run_writes() -> Result<()> {
 #[test]
 fn unauthorized_callers_get_404() -> Result<()> {
     let fixture = Fixture::start()?;
-    // Differs: the original answers 400 to unauthorized callers, and 202 for undefined jobs.
+    // Differs: SlimFaas (.NET) answers 400 to unauthorized callers, and 202 for undefined jobs.
     for name in ["closed", "absent"] {
         let schedule = r#"{"Schedule": "* * * * *"}"#;
         assert_eq!(fixture.exact("POST", &format!("/job/{name}"), "{}")?, NOT_FOUND);
@@ -266,7 +266,7 @@ fn invalid_requests_get_the_reason() -> Result<()> {
     let reference = r#"{"Environments": [{"Name": "S", "SecretRef": {"Name": "s", "Key": "k"}}]}"#;
     let inside = r#"Environments: "S" is a reference, which only callers from inside the cluster may use"#;
     check("POST", "/job/open", reference, inside)?;
-    // Differs: in the original, every caller that may start runs may set all of these.
+    // Differs: in SlimFaas (.NET), every caller that may start runs may set all of these.
     let variable = r#"{"Environments": [{"Name": "LD_PRELOAD", "Value": "x"}]}"#;
     let unlisted = r#"Environments: "LD_PRELOAD" cannot be set by callers from outside, unless the job's owner lists it in the annotation SlimFaas/JobEnvironmentsWhitelist"#;
     check("POST", "/job/open", variable, unlisted)?;

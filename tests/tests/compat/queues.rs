@@ -1,5 +1,5 @@
-//! `/async-functions/…`: queued requests. The original has no such routes (nor dead letters); they are here because a
-//! client of them needs the same stability.
+//! Queue administration below `/async-functions`. SlimFaas (.NET) has neither these routes nor dead letters, but their
+//! clients need the same stability.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -19,9 +19,9 @@ fn value(fixture: &Fixture, method: &str, target: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&answer.body)?)
 }
 
-/// A call that fails for good.
+/// Creates a dead letter and returns its id.
 fn dead(fixture: &Fixture) -> Result<String> {
-    let id = fixture.stored("/async-function/open/status/500")?;
+    let id = fixture.enqueue("/async-function/open/status/500")?;
     eventually("a dead letter", LIMIT, || {
         let found = fixture.administer("GET", &format!("/async-functions/open/dead-letters/{id}"))?;
         Ok((found.status == 200).then_some(()))
@@ -30,7 +30,7 @@ fn dead(fixture: &Fixture) -> Result<String> {
 }
 
 #[test]
-fn depths_and_elements() -> Result<()> {
+fn reports_depths_and_queued_requests() -> Result<()> {
     let fixture = Fixture::start()?;
     let id = dead(&fixture)?;
     let mut depths = value(&fixture, "GET", "/async-functions/open/queue")?;
@@ -52,9 +52,9 @@ fn depths_and_elements() -> Result<()> {
     assert!(depths["DeadBytes"].take().as_u64() > Some(0));
     let known = depths.as_object().map_or(0, serde_json::Map::len);
     assert_eq!(known, 12, "a further field belongs into this test: {depths}");
-    let element = value(&fixture, "GET", &format!("/async-functions/open/elements/{id}"))?;
-    assert_eq!((&element["Id"], &element["State"], &element["Tries"]), (&json!(id), &json!("Dead"), &json!(1)));
-    let attempt = &element["Attempts"][0];
+    let queued = value(&fixture, "GET", &format!("/async-functions/open/elements/{id}"))?;
+    assert_eq!((&queued["Id"], &queued["State"], &queued["Tries"]), (&json!(id), &json!("Dead"), &json!(1)));
+    let attempt = &queued["Attempts"][0];
     assert_eq!((&attempt["TryNumber"], &attempt["Status"]), (&json!(1), &json!(500)));
     let page = value(&fixture, "GET", "/async-functions/open/dead-letters")?;
     assert_eq!((&page["DeadLetters"][0]["Id"], &page["Next"]), (&json!(id), &json!(null)));
@@ -64,7 +64,7 @@ fn depths_and_elements() -> Result<()> {
 }
 
 #[test]
-fn what_changes_them() -> Result<()> {
+fn replays_deletes_pauses_and_resumes() -> Result<()> {
     let fixture = Fixture::start()?;
     let change =
         |method: &str, target: &str| Ok::<_, anyhow::Error>(fixture.administer(method, target)?.without_date());
@@ -88,7 +88,7 @@ fn what_changes_them() -> Result<()> {
 }
 
 #[test]
-fn they_are_absent_to_everybody_else() -> Result<()> {
+fn unauthorized_callers_get_404() -> Result<()> {
     let fixture = Fixture::start()?;
     for (method, target) in [
         ("GET", "/async-functions/open/queue"),

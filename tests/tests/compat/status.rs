@@ -1,4 +1,4 @@
-//! Routes 6 to 8: what functions do.
+//! Function status and the status stream.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -19,7 +19,7 @@ fn json(body: &str) -> String {
 }
 
 #[test]
-fn statuses_have_the_originals_fields_in_its_order() -> Result<()> {
+fn statuses_have_the_dotnet_fields_in_order() -> Result<()> {
     let fixture = Fixture::start()?;
     assert_eq!(fixture.exact("GET", "/status-functions")?, json(&format!("[{CLOSED},{OPEN}]")));
     assert_eq!(fixture.exact("GET", "/status-functions?level=detailed")?, json(&format!("[{CLOSED},{OPEN}]")));
@@ -34,9 +34,9 @@ fn statuses_have_the_originals_fields_in_its_order() -> Result<()> {
     Ok(())
 }
 
-/// The fields of the original's status (reference §1.12), with the types that its dashboard expects.
+/// The state has the fields and types that the dashboard of SlimFaas (.NET) expects.
 #[test]
-fn stream_begins_with_the_originals_state() -> Result<()> {
+fn stream_begins_with_the_dotnet_state() -> Result<()> {
     let fixture = Fixture::start()?;
     let mut stream = Connection::open(fixture.gateway.address)?;
     stream

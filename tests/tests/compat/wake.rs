@@ -1,4 +1,4 @@
-//! Routes 4 and 5: waking.
+//! Waking functions.
 
 use anyhow::Result;
 
@@ -9,9 +9,9 @@ const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
 #[test]
 fn waking_is_a_204() -> Result<()> {
     let fixture = Fixture::start()?;
-    // The original takes POST and documents GET; here both are taken.
+    // SlimFaas (.NET) takes POST and documents GET; here both are taken.
     for method in ["POST", "GET"] {
-        // A private function too: who wakes it learns nothing that the status does not say.
+        // Waking a private function reveals nothing beyond its public status.
         for target in ["/wake-function/open", "/wake-function/closed", "/wake-functions"] {
             assert_eq!(fixture.exact(method, target)?, NO_CONTENT, "{method} {target}");
         }

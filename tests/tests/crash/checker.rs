@@ -1,4 +1,4 @@
-//! The judge from outside: porcupine (`xtask/tools/porcupine`), which reads what a scenario has written.
+//! The independent checker: porcupine (`xtask/tools/porcupine`), which reads a scenario's history file.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,15 +14,15 @@ use super::scenario::SUITE;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Has a history judged, where the checker is installed.
+/// Checks a history with porcupine, if it is installed.
 pub(super) fn check(scenario: &str, history: &Path, dir: &Path) -> Result<()> {
     match tools::find("historycheck") {
         Err(missing) => skip_or_fail(SUITE, &format!("{scenario} by porcupine"), missing),
-        Ok(program) => {
-            let (good, said) = run("porcupine", Command::new(program).arg(history), TIMEOUT, dir)?;
-            ensure!(good, "porcupine refuses the history: {said}");
-            let said = said.trim().trim_start_matches(&*history.to_string_lossy());
-            line(format_args!("crash/{scenario}: porcupine{said}"));
+        Ok(binary) => {
+            let (good, output) = run("porcupine", Command::new(binary).arg(history), TIMEOUT, dir)?;
+            ensure!(good, "porcupine rejects the history: {output}");
+            let output = output.trim().trim_start_matches(&*history.to_string_lossy());
+            line(format_args!("crash/{scenario}: porcupine{output}"));
         }
     }
     Ok(())
@@ -53,8 +53,8 @@ mod tests {
         (Kind::Fail, Call::Enqueue, "d", 429),
     ];
 
-    /// What the checker answers to these events, with the queues seen empty at the end.
-    fn judged(program: &Path, events: &[(Kind, Call, &str, u16)]) -> Result<(bool, String)> {
+    /// Runs the checker on these events, followed by a `drained` event.
+    fn run_checker(binary: &Path, events: &[(Kind, Call, &str, u16)]) -> Result<(bool, String)> {
         let scratch = Scratch::new("history")?;
         let file = scratch.path().join("history.jsonl");
         let last = [(Kind::Ok, Call::Drained, "", 0)];
@@ -64,20 +64,20 @@ mod tests {
             event
         });
         write(&all.collect::<Vec<_>>(), &file)?;
-        run("porcupine", Command::new(program).arg(&file), TIMEOUT, scratch.path())
+        run("porcupine", Command::new(binary).arg(&file), TIMEOUT, scratch.path())
     }
 
     #[test]
-    fn porcupine_refuses_what_must_not_happen() -> Result<()> {
-        let program = match tools::find("historycheck") {
-            Ok(program) => program,
+    fn porcupine_rejects_invalid_histories() -> Result<()> {
+        let binary = match tools::find("historycheck") {
+            Ok(binary) => binary,
             Err(missing) => {
-                skip_or_fail(SUITE, "porcupine_refuses_what_must_not_happen", missing);
+                skip_or_fail(SUITE, "porcupine_rejects_invalid_histories", missing);
                 return Ok(());
             }
         };
-        let (good, said) = judged(&program, GOOD)?;
-        ensure!(good && said.contains("good: 4 requests"), "{said}");
+        let (good, output) = run_checker(&binary, GOOD)?;
+        ensure!(good && output.contains("good: 4 requests"), "{output}");
         let lost = [(Kind::Invoke, Call::Enqueue, "lost", 0), (Kind::Ok, Call::Enqueue, "lost", 202)];
         let refused = [(Kind::Invoke, Call::Deliver, "d", 0), (Kind::Ok, Call::Deliver, "d", 200)];
         let early = [
@@ -90,9 +90,9 @@ mod tests {
         let failed =
             [lost[0], lost[1], (Kind::Invoke, Call::Deliver, "lost", 0), (Kind::Ok, Call::Deliver, "lost", 500)];
         for (name, bad) in [("lost", &lost[..]), ("d", &refused), ("e", &early), ("u", &unsent), ("lost", &failed)] {
-            let (good, said) = judged(&program, &[GOOD, bad].concat())?;
-            if good || !said.contains(&format!("no order explains {name}:")) || said.lines().count() != 1 {
-                bail!("{bad:?}: {said}");
+            let (good, output) = run_checker(&binary, &[GOOD, bad].concat())?;
+            if good || !output.contains(&format!("no order explains {name}:")) || output.lines().count() != 1 {
+                bail!("{bad:?}: {output}");
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Wall clocks that jump, each node's for itself, while the machine's own stays as it is (libfaketime).
+//! Jumps of each node's wall clock (libfaketime); the machine's clock is not changed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,11 +10,10 @@ use slimfaas_tests::http1;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::require::skip_or_fail;
 
-use super::client::eventually;
-use super::cluster::{Cluster, NODES};
+use super::cluster::{Cluster, NODES, poll};
 use super::scenario::{SUITE, Scenario};
 
-/// Where Debian's package `libfaketime` puts it, on the processors that we build for.
+/// Paths of Debian's `libfaketime` on the supported architectures.
 const LIBRARIES: &[&str] = &[
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -48,18 +47,18 @@ fn wall_clocks_jump() -> Result<()> {
     scenario.cluster.start_all()?;
     scenario.load(512);
     let mut count = 0;
-    while scenario.goes_on()? || count < JUMPS.len() {
+    while scenario.has_time_left()? || count < JUMPS.len() {
         // The leader's clock is the one that stamps what is stored.
         let leader = scenario.cluster.leader()?;
         let node = if count % 2 == 0 { leader } else { scenario.random.below(NODES) };
         let jump = JUMPS[count % JUMPS.len()];
-        scenario.disturb(node, &format!("clock {jump}"));
+        scenario.record_fault(node, &format!("clock {jump}"));
         set(&scenario.cluster, node, jump)?;
         count += 1;
         std::thread::sleep(Duration::from_millis(2500));
     }
     for node in 0..NODES {
-        scenario.disturb(node, "clock +0");
+        scenario.record_fault(node, "clock +0");
         set(&scenario.cluster, node, "+0")?;
     }
     scenario.finish().map(drop)
@@ -108,17 +107,18 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
         let rows: Value = serde_json::from_slice(&gateway.get("/job/tick")?.body)?;
         Ok(rows.as_array().context("a list of runs")?.len())
     };
-    // Without a further try after this status.
+    // A 404 is not retried.
     ensure!(http1::post(gateway.address, "/async-function/fun/status/404", b"")?.status == 202);
     let dead = || gateway.metric("slimfaas_function_dead_letters", &[]);
-    eventually("a dead letter", MINUTE, || Ok((dead()? == 1).then_some(())))?;
+    poll("a dead letter", MINUTE, || Ok((dead()? == 1).then_some(())))?;
     write_offset(&file, "+30d")?;
     std::thread::sleep(MINUTE);
     ensure!(dead()? == 1, "the dead letter was deleted after a minute instead of a week");
     write_offset(&file, "+0")?;
     std::thread::sleep(Duration::from_secs(2));
     let before = runs()?;
-    eventually("the schedule fires again", MINUTE + Duration::from_secs(10), || Ok((runs()? > before).then_some(())))?;
+    // A schedule that had followed the jump would not fire for a month.
+    poll("the schedule fires again", 2 * MINUTE, || Ok((runs()? > before).then_some(())))?;
     ensure!(dead()? == 1, "the dead letter was deleted after a minute instead of a week");
     Ok(())
 }

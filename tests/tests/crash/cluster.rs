@@ -1,13 +1,13 @@
-//! Three gateway processes on loopback, or wherever they are put, that form one store.
+//! Three gateway processes that form one store, on loopback or in network namespaces.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use slimfaas_tests::gateway::{claim_ports, loopback};
 use slimfaas_tests::process::{Server, Signal};
 use slimfaas_tests::{metrics, tools};
 
@@ -16,14 +16,14 @@ use super::client::{Connection, eventually};
 pub(super) const NODES: usize = 3;
 /// Concurrent calls of the function, from all nodes together.
 pub(super) const SLOTS: usize = 20;
-/// What the nodes log.
+/// Environment variable with the nodes' log filter.
 const LOG: &str = "SLIMFAAS_CRASH_LOG";
 /// Timeout for the first election, and for a node that restarts.
 const READY: Duration = Duration::from_secs(60);
 /// Timeout for a node to return its metrics.
-const LOOK: Duration = Duration::from_secs(2);
-/// Below Linux's range for "any", and away from those of the suite `loopback`.
-const PORTS: u16 = 30_100;
+const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Additional delay between two polls, each of which may scrape all nodes.
+const POLL_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
@@ -33,25 +33,25 @@ pub(super) struct Cluster {
 
 pub(super) struct Node {
     pub(super) name: String,
-    pub(super) place: Place,
-    /// Where its store is.
+    pub(super) addresses: NodeAddresses,
+    /// Directory of the node's store.
     pub(super) dir: PathBuf,
-    /// Stands before the program: what puts it elsewhere.
+    /// Command that wraps the gateway binary, such as `ip netns exec`.
     pub(super) prefix: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
     server: Option<Server>,
     starts: usize,
 }
 
-/// A node's figures of one moment.
+/// One scrape of a node's metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Figures {
+pub(super) struct NodeMetrics {
     pub(super) leads: bool,
     pub(super) term: u64,
     pub(super) voters: u64,
     pub(super) votes: bool,
     pub(super) applied: u64,
-    /// Ready, running and waiting.
+    /// Queued requests that are ready, in flight or waiting for a retry.
     pub(super) pending: u64,
     pub(super) dead: u64,
     pub(super) enqueued: u64,
@@ -59,45 +59,49 @@ pub(super) struct Figures {
     pub(super) failed_attempts: u64,
 }
 
-/// Where a node listens.
+/// The listen addresses of a node.
 #[derive(Clone)]
-pub(super) struct Place {
-    /// For clients.
+pub(super) struct NodeAddresses {
+    /// Address of the HTTP port.
     pub(super) address: SocketAddr,
-    /// For peers.
+    /// Address of the peer port.
     pub(super) peer: SocketAddr,
     pub(super) known_as: String,
 }
 
-pub(super) fn on_loopback() -> Result<Vec<Place>> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let begin = PORTS + u16::try_from(std::process::id() % 20)? * 100;
-    let claim = || -> Result<SocketAddr> {
-        for _ in 0..100 {
-            let port = begin + NEXT.fetch_add(1, Ordering::Relaxed) % 100;
-            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            if TcpListener::bind(address).is_ok() {
-                return Ok(address);
-            }
+pub(super) fn on_loopback() -> Result<Vec<NodeAddresses>> {
+    let addresses = |_| -> Result<NodeAddresses> {
+        let port = claim_ports(2)?;
+        let (address, peer) = (loopback(port), loopback(port + 1));
+        Ok(NodeAddresses { address, peer, known_as: peer.to_string() })
+    };
+    (0..NODES).map(addresses).collect()
+}
+
+/// Waits like [`eventually`], at a lower rate, for a condition that is expensive to check.
+pub(super) fn poll<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    eventually(what, limit, || {
+        let found = check()?;
+        if found.is_none() {
+            std::thread::sleep(POLL_DELAY);
         }
-        anyhow::bail!("no free port from {begin} on")
-    };
-    let place = |_| -> Result<Place> {
-        let (address, peer) = (claim()?, claim()?);
-        Ok(Place { address, peer, known_as: peer.to_string() })
-    };
-    (0..NODES).map(place).collect()
+        Ok(found)
+    })
 }
 
 impl Cluster {
-    /// Nothing runs yet. `function` is where the function is, which takes `slots` calls at once; `dir` takes everything
-    /// that the nodes write.
-    pub(super) fn new(places: &[Place], function: SocketAddr, dir: &Path, slots: usize) -> Result<Self> {
+    /// Configures the nodes without starting them. `slots` is the function's concurrency limit; all files go to `dir`.
+    pub(super) fn new(
+        node_addresses: &[NodeAddresses],
+        function: SocketAddr,
+        dir: &Path,
+        slots: usize,
+    ) -> Result<Self> {
         let key = dir.join("key");
-        std::fs::write(&key, "a key of a test, which everybody may know\n")?;
-        let named = |(number, place): (usize, &Place)| format!("node-{number}={}", place.known_as);
-        let peers: Vec<String> = places.iter().enumerate().map(named).collect();
-        // Enough tries for requests whose nodes are killed again and again.
+        std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
+        let named = |(number, addresses): (usize, &NodeAddresses)| format!("node-{number}={}", addresses.known_as);
+        let peers: Vec<String> = node_addresses.iter().enumerate().map(named).collect();
+        // Enough attempts for requests whose nodes are killed repeatedly.
         let calls = json!({"HttpTimeout": 20, "TimeoutRetries": [1, 1, 1, 1, 1, 1, 1, 1], "HttpStatusRetries": [500]});
         let annotations = json!({
             "SlimFaas/NumberParallelRequest": slots.to_string(),
@@ -112,9 +116,9 @@ impl Cluster {
             ("SlimFaas__Peer__Nodes", peers.join(",")),
             ("SlimFaas__TrafficThreads", "1".to_owned()),
         ];
-        let node = |(number, place): (usize, &Place)| Node {
+        let node = |(number, addresses): (usize, &NodeAddresses)| Node {
             name: format!("node-{number}"),
-            place: place.clone(),
+            addresses: addresses.clone(),
             dir: dir.join(format!("node-{number}")),
             prefix: Vec::new(),
             environment: Vec::new(),
@@ -122,30 +126,30 @@ impl Cluster {
             starts: 0,
         };
         Ok(Self {
-            nodes: places.iter().enumerate().map(node).collect(),
+            nodes: node_addresses.iter().enumerate().map(node).collect(),
             dir: dir.to_owned(),
             environment: environment.map(|(name, value)| (name.to_owned(), value)).to_vec(),
         })
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.nodes.iter().map(|node| node.place.address).collect()
+        self.nodes.iter().map(|node| node.addresses.address).collect()
     }
 
     pub(super) fn start_all(&mut self) -> Result<()> {
         for number in 0..self.nodes.len() {
             self.start(number)?;
         }
-        self.wait_until_whole()
+        self.wait_until_healthy()
     }
 
-    /// Starts a node that does not run, with the disk that it has.
+    /// Starts a stopped node with its existing store.
     pub(super) fn start(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         std::fs::create_dir_all(&node.dir)?;
         node.starts += 1;
         let mut words = node.prefix.iter().map(Into::into).chain([tools::gateway_binary()?.into_os_string()]);
-        let mut command = Command::new(words.next().expect("there is the program"));
+        let mut command = Command::new(words.next().expect("the list ends with the binary"));
         command.args(words).arg("gateway").env_clear();
         command.envs(self.environment.iter().chain(&node.environment).map(|(name, value)| (name, value)));
         if let Some(filter) = std::env::var_os(LOG) {
@@ -153,20 +157,20 @@ impl Cluster {
         }
         command.env("SlimFaas__Hostname", &node.name);
         command.env("SlimFaas__Store__Directory", &node.dir);
-        command.env("SlimFaas__Listen__Address", node.place.address.ip().to_string());
-        command.env("SLIMFAAS_PORTS", node.place.address.port().to_string());
-        command.env("SlimFaas__Peer__Port", node.place.peer.port().to_string());
+        command.env("SlimFaas__Listen__Address", node.addresses.address.ip().to_string());
+        command.env("SLIMFAAS_PORTS", node.addresses.address.port().to_string());
+        command.env("SlimFaas__Peer__Port", node.addresses.peer.port().to_string());
         let name = format!("{}.{}", node.name, node.starts);
-        node.server = Some(Server::start(&name, &mut command, node.place.address, &self.dir)?);
+        node.server = Some(Server::start(&name, &mut command, node.addresses.address, &self.dir)?);
         Ok(())
     }
 
-    /// `kill -9`.
+    /// Kills a node with SIGKILL.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
         self.nodes[number].server.take().map_or(Ok(()), Server::kill)
     }
 
-    /// Takes a node's process out of its hands, running; the next one may be started beside it.
+    /// Detaches a node's running process, so that its replacement can start beside it.
     pub(super) fn take(&mut self, number: usize) -> Result<Server> {
         self.nodes[number].server.take().context("the node does not run")
     }
@@ -175,29 +179,29 @@ impl Cluster {
         self.nodes[number].server.as_ref().context("the node does not run")?.signal(signal)
     }
 
-    /// Which node leads, once one does that a majority could have chosen.
+    /// Waits for a leader and returns its index.
     pub(super) fn leader(&self) -> Result<usize> {
-        eventually("a leader", READY, || {
-            let figures =
-                self.nodes.iter().enumerate().filter_map(|(number, node)| Some((number, node.figures().ok()?)));
-            let leaders = figures.filter(|(_, figures)| figures.leads);
+        poll("a leader", READY, || {
+            let metrics =
+                self.nodes.iter().enumerate().filter_map(|(number, node)| Some((number, node.metrics().ok()?)));
+            let leaders = metrics.filter(|(_, metrics)| metrics.leads);
             // A leader of a former term may not know yet that it was replaced.
-            Ok(leaders.max_by_key(|(_, figures)| figures.term).map(|(number, _)| number))
+            Ok(leaders.max_by_key(|(_, metrics)| metrics.term).map(|(number, _)| number))
         })
     }
 
-    /// All nodes run, vote, and follow one of them.
-    pub(super) fn wait_until_whole(&self) -> Result<()> {
-        eventually("all nodes in the cluster", READY, || {
-            let figures = self.figures()?;
-            let is_whole = figures.iter().all(|node| node.votes && node.voters == NODES as u64);
-            Ok((is_whole && figures.iter().filter(|node| node.leads).count() == 1).then_some(()))
+    /// Waits until all nodes are voters and exactly one leads.
+    pub(super) fn wait_until_healthy(&self) -> Result<()> {
+        poll("all nodes in the cluster", READY, || {
+            let metrics = self.metrics()?;
+            let all_vote = metrics.iter().all(|node| node.votes && node.voters == NODES as u64);
+            Ok((all_vote && metrics.iter().filter(|node| node.leads).count() == 1).then_some(()))
         })
     }
 
-    /// Of every node; fails when one does not answer.
-    pub(super) fn figures(&self) -> Result<Vec<Figures>> {
-        self.nodes.iter().map(|node| node.figures().with_context(|| format!("{} is silent", node.name))).collect()
+    /// Scrapes all nodes; fails if one does not respond.
+    pub(super) fn metrics(&self) -> Result<Vec<NodeMetrics>> {
+        self.nodes.iter().map(|node| node.metrics().with_context(|| format!("cannot scrape {}", node.name))).collect()
     }
 }
 
@@ -206,38 +210,38 @@ impl Node {
         self.server.is_some()
     }
 
-    /// What the process that runs now has said.
+    /// Returns the log of the current process.
     pub(super) fn output(&self) -> String {
         self.server.as_ref().map(Server::output).unwrap_or_default()
     }
 
-    /// Waits until the process ends by itself; returns whether it says that it failed, and what it said.
-    pub(super) fn wait_for_its_end(&mut self, timeout: Duration) -> Result<(bool, String)> {
+    /// Waits for the process to exit; returns whether it failed, and its log.
+    pub(super) fn wait_for_exit(&mut self, timeout: Duration) -> Result<(bool, String)> {
         let mut server = self.server.take().context("the node does not run")?;
         let status = server.wait(timeout)?;
         Ok((!status.success(), server.output()))
     }
 
-    pub(super) fn figures(&self) -> Result<Figures> {
+    pub(super) fn metrics(&self) -> Result<NodeMetrics> {
         ensure!(self.is_running(), "{} does not run", self.name);
-        let mut connection = Connection::open_within(self.place.address, LOOK)?;
+        let mut connection = Connection::open_within(self.addresses.address, METRICS_TIMEOUT)?;
         connection.send("GET /metrics HTTP/1.1\r\nHost: f\r\nConnection: close\r\n\r\n")?;
         let text = connection.answer()?.text();
-        let figure = |name: &str| metrics::sum(&text, name, &[]);
-        ensure!(text.contains("slimfaas_store_leads"), "no figures of the store: {text:.200}");
-        Ok(Figures {
-            leads: figure("slimfaas_store_leads")? == 1,
-            term: figure("slimfaas_store_term")?,
-            voters: figure("slimfaas_store_voters")?,
-            votes: figure("slimfaas_store_votes")? == 1,
-            applied: figure("slimfaas_store_applied_index")?,
-            pending: figure("slimfaas_function_queue_ready_items")?
-                + figure("slimfaas_function_queue_in_flight_items")?
-                + figure("slimfaas_function_queue_retry_pending_items")?,
-            dead: figure("slimfaas_function_dead_letters")?,
-            enqueued: figure("slimfaas_async_enqueued_total")?,
-            succeeded: figure("slimfaas_async_succeeded_total")?,
-            failed_attempts: figure("slimfaas_async_failed_attempts_total")?,
+        let metric = |name: &str| metrics::sum(&text, name, &[]);
+        ensure!(text.contains("slimfaas_store_leads"), "the store's metrics are missing: {text:.200}");
+        Ok(NodeMetrics {
+            leads: metric("slimfaas_store_leads")? == 1,
+            term: metric("slimfaas_store_term")?,
+            voters: metric("slimfaas_store_voters")?,
+            votes: metric("slimfaas_store_votes")? == 1,
+            applied: metric("slimfaas_store_applied_index")?,
+            pending: metric("slimfaas_function_queue_ready_items")?
+                + metric("slimfaas_function_queue_in_flight_items")?
+                + metric("slimfaas_function_queue_retry_pending_items")?,
+            dead: metric("slimfaas_function_dead_letters")?,
+            enqueued: metric("slimfaas_async_enqueued_total")?,
+            succeeded: metric("slimfaas_async_succeeded_total")?,
+            failed_attempts: metric("slimfaas_async_failed_attempts_total")?,
         })
     }
 }

@@ -1,78 +1,74 @@
-//! One bit of a node's file that the disk changed while the node was down.
+//! A bit that flips in a node's write-ahead log while the node is down.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report::line;
 
-use super::cluster::NODES;
+use super::cluster::{NODES, poll};
 use super::history::{Call, Kind};
-use super::scenario::Scenario;
+use super::scenario::{PROGRESS_TIMEOUT, Scenario};
 
 #[test]
-fn a_flipped_bit_is_found_named_and_repaired() -> Result<()> {
+fn a_flipped_bit_is_detected_logged_and_repaired() -> Result<()> {
     let mut scenario = Scenario::start("flipped-bit")?;
     scenario.load(512);
-    std::thread::sleep(Duration::from_secs(3));
+    scenario.wait_for_accepted(500)?;
     let leader = scenario.cluster.leader()?;
     let node = (leader + 1) % NODES;
+    let needle = replicated_body(&scenario, node)?;
     scenario.kill(node)?;
     let dir = scenario.cluster.nodes[node].dir.clone();
     let file = dir.join("store.log");
-    let needle = a_stored_request(&scenario)?;
-    let places = places(&file, needle.as_bytes())?;
-    ensure!(!places.is_empty(), "the node's file does not hold {needle}");
+    let offsets = offsets(&file, needle.as_bytes())?;
+    ensure!(!offsets.is_empty(), "the node's file does not hold {needle}");
     let aside = dir.join("store.redb.damaged");
     let mut found = false;
     // A reused slot may hold former log entries, which are never read.
-    for place in &places {
-        flip(&file, *place)?;
-        scenario.start_again(node)?;
-        scenario.cluster.wait_until_whole()?;
+    for offset in &offsets {
+        flip(&file, *offset)?;
+        scenario.restart(node)?;
+        scenario.cluster.wait_until_healthy()?;
         if aside.exists() {
             found = true;
             break;
         }
         scenario.kill(node)?;
-        flip(&file, *place)?;
+        flip(&file, *offset)?;
     }
-    ensure!(found, "flipped a bit at each of {places:?} in turn; no corruption was detected");
-    let said = scenario.cluster.nodes[node].output();
-    let named = said.lines().find(|line| line.contains("ERROR") && line.contains("damaged"));
-    let named = named.with_context(|| format!("the log does not name the corruption: {said}"))?;
+    ensure!(found, "flipped a bit at each of {offsets:?} in turn; no corruption was detected");
+    let output = scenario.cluster.nodes[node].output();
+    let named = output.lines().find(|line| line.contains("ERROR") && line.contains("corrupt"));
+    let named = named.with_context(|| format!("the log does not name the corruption: {output}"))?;
     ensure!(named.contains(&*aside.to_string_lossy()), "the log does not say where the corrupt file is: {named}");
     line(format_args!("crash/flipped-bit: {}", named.trim()));
-    // What it was given by the others is worth something: with one of them gone it makes the majority.
+    // Without the leader, the repaired node is needed for a quorum.
     scenario.kill(leader)?;
-    std::thread::sleep(Duration::from_secs(2));
-    let before = accepted(&scenario);
-    std::thread::sleep(Duration::from_secs(1));
-    ensure!(accepted(&scenario) > before, "the repaired node does not help to accept calls");
-    scenario.start_again(leader)?;
-    scenario.cluster.wait_until_whole()?;
+    scenario.wait_for_accepted(100).context("the repaired node does not complete a quorum")?;
+    scenario.restart(leader)?;
+    scenario.cluster.wait_until_healthy()?;
     scenario.finish().map(drop)
 }
 
-fn accepted(scenario: &Scenario) -> usize {
-    let is_accepted = |call, kind| call == Call::Enqueue && kind == Kind::Ok;
-    scenario.history.events().iter().filter(|event| is_accepted(event.call, event.kind)).count()
-}
-
-/// A part of a body that was acknowledged a second before the node's end, so that the node has it in its log.
-fn a_stored_request(scenario: &Scenario) -> Result<String> {
+/// Returns part of an acknowledged body, once `node` has it in its log and further writes after it: corruption in the
+/// last write looks like an interrupted write.
+fn replicated_body(scenario: &Scenario, node: usize) -> Result<String> {
     let events = scenario.history.events();
-    let last = events.last().context("an empty history")?.at;
-    let is_old = |at: u64| at + 1_000_000 < last;
-    let accepted =
-        events.iter().rev().find(|event| event.call == Call::Enqueue && event.kind == Kind::Ok && is_old(event.at));
+    let accepted = events.iter().rfind(|event| event.call == Call::Enqueue && event.kind == Kind::Ok);
+    for _ in 0..3 {
+        scenario.wait_for_accepted(50)?;
+        let index = scenario.cluster.metrics()?.iter().map(|node| node.applied).max().unwrap_or(0);
+        poll("the node has caught up", PROGRESS_TIMEOUT, || {
+            Ok((scenario.cluster.nodes[node].metrics()?.applied >= index).then_some(()))
+        })?;
+    }
     Ok(format!(";{};", accepted.context("nothing was accepted")?.id))
 }
 
-/// One offset in each page that holds the text.
-fn places(file: &Path, needle: &[u8]) -> Result<Vec<u64>> {
+/// Returns one offset of `needle` for each page that contains it.
+fn offsets(file: &Path, needle: &[u8]) -> Result<Vec<u64>> {
     const PAGE: usize = 4096;
     let bytes = std::fs::read(file)?;
     let mut found: Vec<u64> = Vec::new();

@@ -1,4 +1,4 @@
-//! What happened, as clients and the function saw it, in the order in which they saw it.
+//! The events that clients and the function observed, in order.
 
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -11,16 +11,16 @@ use serde_json::{Map, Value};
 /// One line of a history; `docs/crash-suite.md` describes its form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Event {
-    /// Microseconds since the scenario's begin, of a clock that never jumps.
+    /// Microseconds since the start of the scenario, on a monotonic clock.
     pub(super) at: u64,
-    /// Who saw it: `client-3`, `function-17` (its connection), `nemesis`.
+    /// The observer: `client-3`, `function-17` (one connection of the function) or `nemesis`.
     pub(super) process: String,
     pub(super) kind: Kind,
     pub(super) call: Call,
-    /// The sender's own name of the request, which is the path that the function gets.
+    /// The client's id of the request, which is also the path that the function receives.
     pub(super) id: String,
-    /// The gateway's name of it.
-    pub(super) element: Option<String>,
+    /// The gateway's id of the request (`SlimFaas-Element-Id`).
+    pub(super) request_id: Option<String>,
     pub(super) try_number: Option<u32>,
     pub(super) status: Option<u16>,
     pub(super) note: Option<String>,
@@ -29,13 +29,13 @@ pub(super) struct Event {
 /// The four event types of Jepsen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// It begins.
+    /// The operation starts.
     Invoke,
-    /// It happened.
+    /// The operation took effect.
     Ok,
-    /// It did not happen, and will not.
+    /// The operation did not take effect, and never will.
     Fail,
-    /// Unknown whether it happened.
+    /// The outcome is unknown.
     Info,
 }
 
@@ -45,14 +45,14 @@ pub(super) enum Call {
     Enqueue,
     /// The function receives the request.
     Deliver,
-    /// Something is done to the nodes: `note` says what, `id` to which.
+    /// A fault is injected: `note` names the fault, `id` the node.
     Disturb,
     /// All queues are seen empty.
     Drained,
 }
 
-/// An event that only lacks its time.
 impl Event {
+    /// Creates an event; [`History::add`] sets its time.
     pub(super) fn new(process: &str, kind: Kind, call: Call, id: &str) -> Self {
         Self {
             at: 0,
@@ -60,7 +60,7 @@ impl Event {
             kind,
             call,
             id: id.to_owned(),
-            element: None,
+            request_id: None,
             try_number: None,
             status: None,
             note: None,
@@ -92,7 +92,7 @@ impl Event {
         put("type", kind.into());
         put("f", call.into());
         put("id", self.id.clone().into());
-        self.element.clone().and_then(|element| put("element", element.into()));
+        self.request_id.clone().and_then(|request_id| put("element", request_id.into()));
         self.try_number.and_then(|number| put("try", number.into()));
         self.status.and_then(|status| put("status", status.into()));
         self.note.clone().and_then(|note| put("note", note.into()));
@@ -123,12 +123,18 @@ impl History {
         u64::try_from(self.began.elapsed().as_micros()).expect("a scenario lasts minutes")
     }
 
+    /// Counts the requests that were acknowledged with 202.
+    pub(super) fn accepted(&self) -> usize {
+        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        events.iter().filter(|event| event.call == Call::Enqueue && event.kind == Kind::Ok).count()
+    }
+
     pub(super) fn events(&self) -> Vec<Event> {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// One event a line.
+/// Writes the events as JSON lines.
 pub(super) fn write(events: &[Event], file: &Path) -> Result<()> {
     let create = || std::fs::File::create(file).with_context(|| format!("cannot create {}", file.display()));
     let mut out = BufWriter::new(create()?);

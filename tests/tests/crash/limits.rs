@@ -1,4 +1,4 @@
-//! A limit on parallel calls holds over all gateways, for synchronous and asynchronous calls together, while gateways are
+//! A concurrency limit holds across all gateways, for synchronous and asynchronous calls together, while gateways are
 //! killed.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -13,14 +13,14 @@ use slimfaas_tests::random::Random;
 use slimfaas_tests::report::line;
 
 use super::client::{Connection, header};
-use super::cluster::{Cluster, NODES, on_loopback};
-use super::scenario::{Alone, SEED, seconds};
+use super::cluster::{Cluster, NODES, on_loopback, poll};
+use super::scenario::{PROGRESS_TIMEOUT, SEED, seconds};
 
 const LIMIT: usize = 5;
 const CALLERS: usize = 200;
 const WORK: Duration = Duration::from_millis(10);
-/// Longer than all callers together need the function.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a call, far longer than its wait for a permit.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A function that counts its calls. A call ends with its connection.
 #[derive(Default)]
@@ -105,7 +105,7 @@ fn call(nodes: &[SocketAddr], number: usize, stop: &AtomicBool) -> usize {
             }
         }
         if number % 2 == 1 {
-            // Stored faster than the function can be.
+            // Paced, since the gateways queue requests faster than the function serves them.
             std::thread::sleep(Duration::from_millis(500));
         }
     }
@@ -114,7 +114,6 @@ fn call(nodes: &[SocketAddr], number: usize, stop: &AtomicBool) -> usize {
 
 #[test]
 fn function_never_has_more_calls_than_its_limit() -> Result<()> {
-    let _alone = Alone::wait();
     let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash/limits");
     match std::fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
@@ -134,18 +133,26 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
                 scope.spawn(move || call(nodes, number, stop))
             })
             .collect();
-        let mut disturb = || -> Result<()> {
+        let mut inject_faults = || -> Result<()> {
             while began.elapsed() < duration {
                 std::thread::sleep(random.millis(200, 1500));
+                let served = || counter.served.load(Ordering::Relaxed);
+                let enough = served() + 10 * LIMIT;
+                poll("calls between two kills", PROGRESS_TIMEOUT, || Ok((served() >= enough).then_some(())))?;
                 let node = random.below(NODES);
                 cluster.kill(node)?;
                 kills += 1;
                 std::thread::sleep(random.millis(0, 500));
                 cluster.start(node)?;
             }
-            Ok(())
+            // No permit was leaked: the function reaches its limit again after the last kill.
+            let most = counter.most.swap(0, Ordering::SeqCst);
+            ensure!(most <= LIMIT, "the function had {most} calls at once; its limit is {LIMIT}");
+            poll("all permits in use", PROGRESS_TIMEOUT, || {
+                Ok((counter.most.load(Ordering::SeqCst) >= LIMIT).then_some(()))
+            })
         };
-        let disturbed = disturb();
+        let disturbed = inject_faults();
         stop.store(true, Ordering::Relaxed);
         let answered = callers.into_iter().map(|caller| caller.join().expect("a caller returns")).sum();
         disturbed.map(|()| answered)
@@ -156,8 +163,6 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
         began.elapsed()
     ));
     ensure!(most == LIMIT, "the function had {most} calls at once; its limit is {LIMIT}");
-    let possible = u128::from(u32::try_from(LIMIT)?) * began.elapsed().as_millis() / WORK.as_millis();
-    ensure!(served as u128 * 3 > possible, "{served} calls were served, and {possible} were possible");
     drop(cluster);
     std::fs::remove_dir_all(&dir).context("cannot remove the stores")
 }

@@ -12,11 +12,9 @@ use super::client::{Answer, Connection};
 use super::cluster::NODES;
 use super::history::{Call, Event, History, Kind};
 
-/// Longer than an election; a stopped node does not answer.
-const TIMEOUT: Duration = Duration::from_secs(4);
-/// A client stays at a node for as many calls, so that all of them come back to one that was away.
-const TURN: u64 = 50;
-/// Between two calls: the machine also runs three nodes, and the function keeps up.
+/// Calls after which a client moves to the next node, so that a restarted node gets traffic again.
+const CALLS_PER_NODE: u64 = 50;
+/// Delay between two calls of a client, so that the function keeps up.
 const PAUSE: Duration = Duration::from_millis(8);
 /// Back-off after a failure.
 const BACKOFF: Duration = Duration::from_millis(20);
@@ -30,19 +28,19 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Sends bodies of so many bytes to all `nodes`.
-    pub(super) fn start(nodes: &[SocketAddr], history: &Arc<History>, body_bytes: usize) -> Self {
+    /// Starts the clients, which send bodies of `body_bytes` to all `nodes`.
+    pub(super) fn start(nodes: &[SocketAddr], history: &Arc<History>, body_bytes: usize, timeout: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let nodes = Arc::new(RwLock::new(nodes.to_vec()));
         let start = |number| {
             let (nodes, stop, history) = (Arc::clone(&nodes), Arc::clone(&stop), Arc::clone(history));
             std::thread::spawn(move || {
-                let mut sender = Client { number, nodes, node: number, connection: None, history };
+                let mut sender = Client { number, nodes, node: number, connection: None, timeout, history };
                 for count in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    if count % TURN == TURN - 1 {
+                    if count % CALLS_PER_NODE == CALLS_PER_NODE - 1 {
                         sender.move_on();
                     }
                     sender.send(count, body_bytes);
@@ -53,12 +51,12 @@ impl Load {
         Self { nodes, stop, clients }
     }
 
-    /// A node is elsewhere now.
+    /// Updates the address of a node.
     pub(super) fn moved(&self, node: usize, to: SocketAddr) {
         self.nodes.write().unwrap_or_else(PoisonError::into_inner)[node] = to;
     }
 
-    /// Waits for what is under way.
+    /// Stops the clients and waits for their requests in flight.
     pub(super) fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
@@ -72,6 +70,7 @@ struct Client {
     nodes: Arc<RwLock<Vec<SocketAddr>>>,
     node: usize,
     connection: Option<Connection>,
+    timeout: Duration,
     history: Arc<History>,
 }
 
@@ -100,7 +99,7 @@ impl Client {
             Ok(Ok(answer)) => {
                 event.kind = kind_of(answer.status);
                 event.status = Some(answer.status);
-                event.element = answer.header("slimfaas-element-id").map(str::to_owned);
+                event.request_id = answer.header("slimfaas-element-id").map(str::to_owned);
             }
         }
         let is_good = event.kind == Kind::Ok;
@@ -115,11 +114,11 @@ impl Client {
 
     fn open(&mut self) -> Result<Connection> {
         let address = self.nodes.read().unwrap_or_else(PoisonError::into_inner)[self.node % NODES];
-        self.connection.take().map_or_else(|| Connection::open_within(address, TIMEOUT), Ok)
+        self.connection.take().map_or_else(|| Connection::open_within(address, self.timeout), Ok)
     }
 }
 
-/// After a 503 the outcome is unknown: the request may have been stored without an acknowledgement.
+/// Classifies a response. After a 503 the request may have been stored without an acknowledgement.
 fn kind_of(status: u16) -> Kind {
     match status {
         202 => Kind::Ok,

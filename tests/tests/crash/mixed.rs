@@ -1,4 +1,4 @@
-//! Whatever the other scenarios do, in random order, and often to two nodes at once.
+//! The faults of the other scenarios in random order, often on two nodes at once.
 
 use std::time::Duration;
 
@@ -7,34 +7,34 @@ use slimfaas_tests::process::Signal;
 
 use super::cluster::NODES;
 use super::namespaces::Namespaces;
-use super::partitions::{CUTS, Cut};
+use super::partitions::{PARTITIONS, Partition};
 use super::scenario::{Scenario, in_namespaces};
 
 #[derive(Clone, Copy, Debug)]
-enum Trouble {
+enum CrashFault {
     Kill,
     Stop,
-    Cut(Cut),
-    /// Of one node at a time: what lies on the disks of two of three may be nowhere else.
+    Partition(Partition),
+    /// Loses the disk of one node at a time, since a committed entry may be on only two disks.
     LoseDisk,
 }
 
-impl Trouble {
+impl CrashFault {
     fn any(scenario: &mut Scenario, with_disk: bool) -> Self {
         match scenario.random.below(if with_disk { 4 } else { 3 }) {
             0 => Self::Kill,
             1 => Self::Stop,
-            2 => Self::Cut(CUTS[scenario.random.below(CUTS.len())]),
+            2 => Self::Partition(PARTITIONS[scenario.random.below(PARTITIONS.len())]),
             _ => Self::LoseDisk,
         }
     }
 
-    fn make(self, scenario: &mut Scenario, spaces: &Namespaces, node: usize) -> Result<()> {
-        scenario.disturb(node, &format!("{self:?}"));
+    fn inject(self, scenario: &mut Scenario, namespaces: &Namespaces, node: usize) -> Result<()> {
+        scenario.record_fault(node, &format!("{self:?}"));
         match self {
             Self::Kill => scenario.cluster.kill(node),
             Self::Stop => scenario.cluster.signal(node, Signal::STOP),
-            Self::Cut(cut) => cut.make(spaces, node),
+            Self::Partition(cut) => cut.inject(namespaces, node),
             Self::LoseDisk => {
                 scenario.cluster.kill(node)?;
                 Ok(std::fs::remove_dir_all(&scenario.cluster.nodes[node].dir)?)
@@ -42,43 +42,43 @@ impl Trouble {
         }
     }
 
-    fn end(self, scenario: &mut Scenario, spaces: &Namespaces, node: usize) -> Result<()> {
+    fn end(self, scenario: &mut Scenario, namespaces: &Namespaces, node: usize) -> Result<()> {
         match self {
-            Self::Kill | Self::LoseDisk => scenario.start_again(node),
+            Self::Kill | Self::LoseDisk => scenario.restart(node),
             Self::Stop => {
-                scenario.remark(node, "go on");
+                scenario.record_note(node, "SIGCONT");
                 scenario.cluster.signal(node, Signal::CONT)
             }
-            Self::Cut(_) => {
-                scenario.remark(node, "healed");
-                spaces.heal()?;
-                spaces.plug(node, true)
+            Self::Partition(_) => {
+                scenario.record_note(node, "healed");
+                namespaces.heal()?;
+                namespaces.plug(node, true)
             }
         }
     }
 }
 
 #[test]
-fn troubles_come_together() -> Result<()> {
-    in_namespaces("troubles_come_together", "mixed", |scenario, spaces| {
-        while scenario.goes_on()? {
+fn survives_concurrent_faults() -> Result<()> {
+    in_namespaces("survives_concurrent_faults", "mixed", |scenario, namespaces| {
+        while scenario.has_time_left()? {
             let node = scenario.random.below(NODES);
-            let first = Trouble::any(scenario, true);
-            first.make(scenario, spaces, node)?;
+            let first = CrashFault::any(scenario, true);
+            first.inject(scenario, namespaces, node)?;
             std::thread::sleep(scenario.random.millis(0, 1500));
             let other = (node + 1 + scenario.random.below(NODES - 1)) % NODES;
-            let second = (scenario.random.below(2) == 0).then(|| Trouble::any(scenario, false));
+            let second = (scenario.random.below(2) == 0).then(|| CrashFault::any(scenario, false));
             if let Some(second) = second {
-                second.make(scenario, spaces, other)?;
+                second.inject(scenario, namespaces, other)?;
                 std::thread::sleep(scenario.random.millis(0, 3000));
             }
-            // Healing heals both where both are cut.
-            first.end(scenario, spaces, node)?;
+            // If both nodes are partitioned, this heals both.
+            first.end(scenario, namespaces, node)?;
             std::thread::sleep(scenario.random.millis(0, 1000));
             if let Some(second) = second {
-                second.end(scenario, spaces, other)?;
+                second.end(scenario, namespaces, other)?;
             }
-            scenario.cluster.wait_until_whole()?;
+            scenario.cluster.wait_until_healthy()?;
             std::thread::sleep(Duration::from_millis(300));
         }
         Ok(())

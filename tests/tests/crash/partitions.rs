@@ -1,4 +1,4 @@
-//! Links between nodes that fail: both ways, one way, some of them, or all.
+//! Network partitions: symmetric, asymmetric, partial and complete.
 
 use std::time::{Duration, Instant};
 
@@ -9,66 +9,68 @@ use super::cluster::NODES;
 use super::namespaces::Namespaces;
 use super::scenario::in_namespaces;
 
-/// What is cut. The node in question comes with it.
+/// The links of one node that a partition cuts.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Cut {
-    /// Between the node and both peers; clients still reach the node.
-    Apart,
+pub(super) enum Partition {
+    /// The node is cut off from both peers; clients still reach it.
+    Isolated,
     /// The node can send to its peers, but not receive from them.
-    Deaf,
+    Inbound,
     /// The node can receive from its peers, but not send to them.
-    Mute,
-    /// Between the node and one peer; the third node reaches both.
+    Outbound,
+    /// The node is cut off from one peer; the third node reaches both.
     OneLink,
-    /// Between the node and everything else, including clients and the function.
+    /// The node is cut off from everything, including clients and the function.
     Unplugged,
 }
 
-pub(super) const CUTS: &[Cut] = &[Cut::Apart, Cut::Deaf, Cut::Mute, Cut::OneLink, Cut::Unplugged];
+pub(super) const PARTITIONS: &[Partition] =
+    &[Partition::Isolated, Partition::Inbound, Partition::Outbound, Partition::OneLink, Partition::Unplugged];
 
-impl Cut {
-    pub(super) fn make(self, spaces: &Namespaces, node: usize) -> Result<()> {
+impl Partition {
+    pub(super) fn inject(self, namespaces: &Namespaces, node: usize) -> Result<()> {
         let others = || (1..NODES).map(|step| (node + step) % NODES);
         match self {
-            Self::Apart => others().try_for_each(|other| both(spaces, node, other)),
-            Self::Deaf => others().try_for_each(|other| spaces.deafen(node, other)),
-            Self::Mute => others().try_for_each(|other| spaces.deafen(other, node)),
-            Self::OneLink => both(spaces, node, (node + 1) % NODES),
-            Self::Unplugged => spaces.plug(node, false),
+            Self::Isolated => others().try_for_each(|other| both(namespaces, node, other)),
+            Self::Inbound => others().try_for_each(|other| namespaces.drop_packets(node, other)),
+            Self::Outbound => others().try_for_each(|other| namespaces.drop_packets(other, node)),
+            Self::OneLink => both(namespaces, node, (node + 1) % NODES),
+            Self::Unplugged => namespaces.plug(node, false),
         }
     }
 }
 
-fn both(spaces: &Namespaces, one: usize, other: usize) -> Result<()> {
-    spaces.deafen(one, other)?;
-    spaces.deafen(other, one)
+fn both(namespaces: &Namespaces, one: usize, other: usize) -> Result<()> {
+    namespaces.drop_packets(one, other)?;
+    namespaces.drop_packets(other, one)
 }
 
 #[test]
 fn links_between_nodes_fail_in_every_way() -> Result<()> {
-    in_namespaces("links_between_nodes_fail_in_every_way", "partitions", |scenario, spaces| {
+    in_namespaces("links_between_nodes_fail_in_every_way", "partitions", |scenario, namespaces| {
         // Each cut once at the leader and once elsewhere, however short the scenario.
-        let mut rounds: Vec<(Cut, bool)> = CUTS.iter().flat_map(|cut| [(*cut, true), (*cut, false)]).collect();
-        while !rounds.is_empty() || scenario.goes_on()? {
+        let mut rounds: Vec<(Partition, bool)> =
+            PARTITIONS.iter().flat_map(|cut| [(*cut, true), (*cut, false)]).collect();
+        while !rounds.is_empty() || scenario.has_time_left()? {
             let next = scenario.random.below(rounds.len().max(1));
             let (cut, of_leader) = match rounds.is_empty() {
                 false => rounds.swap_remove(next),
-                true => (CUTS[scenario.random.below(CUTS.len())], scenario.random.below(2) == 0),
+                true => (PARTITIONS[scenario.random.below(PARTITIONS.len())], scenario.random.below(2) == 0),
             };
             let leader = scenario.cluster.leader()?;
             let node = if of_leader { leader } else { (leader + 1 + scenario.random.below(NODES - 1)) % NODES };
             let role = if of_leader { "leader" } else { "follower" };
-            scenario.disturb(node, &format!("{cut:?}, {role}"));
-            cut.make(spaces, node)?;
-            // Some are over before the others take the node for gone, and some are not.
+            scenario.record_fault(node, &format!("{cut:?}, {role}"));
+            cut.inject(namespaces, node)?;
+            // Only the longer partitions outlast the peers' failure detection.
             std::thread::sleep(scenario.random.millis(500, 5000));
-            spaces.heal()?;
-            spaces.plug(node, true)?;
-            scenario.remark(node, "healed");
+            namespaces.heal()?;
+            namespaces.plug(node, true)?;
+            scenario.record_note(node, "healed");
             let begin = Instant::now();
-            scenario.cluster.wait_until_whole()?;
+            scenario.cluster.wait_until_healthy()?;
             let took = begin.elapsed().as_millis();
-            line(format_args!("crash/partitions: {cut:?} of a {role}: whole again {took} ms after the cut"));
+            line(format_args!("crash/partitions: {cut:?} of a {role}: recovered {took} ms after the cut"));
             std::thread::sleep(Duration::from_millis(300));
         }
         Ok(())

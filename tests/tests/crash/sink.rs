@@ -1,4 +1,4 @@
-//! The function: writes down every delivery, takes a while, and now and then fails a first try.
+//! The function under test: records every delivery, responds after a delay, and fails some first attempts.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use super::client::header;
 use super::history::{Call, Event, History, Kind};
 
-/// Its threads end with the test's process, or with the nodes' connections.
+/// The function's server. Its threads end with the test process, or with the nodes' connections.
 pub(super) struct Sink {
     pub(super) address: SocketAddr,
     work: Arc<AtomicU64>,
@@ -27,7 +27,7 @@ impl Sink {
             for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
                 let (history, work) = (Arc::clone(&history), Arc::clone(&each));
                 std::thread::spawn(move || {
-                    // That a node's connection breaks is what the suite is about; the history has it.
+                    // Broken connections are expected, and recorded in the history.
                     let _broken = serve(&stream, &format!("function-{number}"), &history, &work);
                 });
             }
@@ -36,7 +36,7 @@ impl Sink {
     }
 
     /// Sets the duration of further calls.
-    pub(super) fn take(&self, time: Duration) {
+    pub(super) fn set_delay(&self, time: Duration) {
         self.work.store(u64::try_from(time.as_millis()).expect("a short time"), Ordering::Relaxed);
     }
 }
@@ -57,7 +57,7 @@ fn serve(stream: &TcpStream, process: &str, history: &History, work: &AtomicU64)
         let head = String::from_utf8_lossy(&head).into_owned();
         let id = head.split(' ').nth(1).unwrap_or_default().trim_start_matches('/').to_owned();
         let mut event = Event::new(process, Kind::Invoke, Call::Deliver, &id);
-        event.element = header(&head, "slimfaas-element-id").map(str::to_owned);
+        event.request_id = header(&head, "slimfaas-element-id").map(str::to_owned);
         event.try_number = header(&head, "slimfaas-try-number").and_then(|number| number.parse().ok());
         let status = status_for(&id, event.try_number.unwrap_or_default());
         history.add(event.clone());

@@ -1,4 +1,4 @@
-//! An orderly stop of all nodes, as for an update or when the machines are switched off, and then the loss of a disk.
+//! A graceful shutdown of all nodes, as for an upgrade, followed by the loss of one disk.
 
 use std::time::Duration;
 
@@ -11,39 +11,39 @@ use super::scenario::Scenario;
 
 const ORDERS: [[usize; NODES]; 6] = [[0, 1, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [2, 1, 0], [1, 0, 2]];
 
-/// Between two SIGTERMs: from all at once to one after the other.
+/// Delays between two SIGTERMs, in milliseconds.
 const GAPS_MS: [u64; 4] = [400, 0, 50, 2000];
 
-/// For running requests to end, and for the node to leave.
-const END: Duration = Duration::from_secs(40);
+/// Timeout for a node to drain and exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn all_nodes_are_stopped_and_one_loses_its_disk() -> Result<()> {
     let mut scenario = Scenario::start("orderly-stops")?;
     scenario.load(512);
     let mut round = 0;
-    while round < ORDERS.len() || scenario.goes_on()? {
+    while round < ORDERS.len() || scenario.has_time_left()? {
         let order = ORDERS[round % ORDERS.len()];
         let gap = Duration::from_millis(GAPS_MS[round % GAPS_MS.len()]);
         // The last one, the first one, the one between.
         let lost = order[(round + NODES - 1) % NODES];
-        std::thread::sleep(Duration::from_secs(1));
+        scenario.wait_for_accepted(200)?;
         for node in order {
-            scenario.disturb(node, "SIGTERM");
+            scenario.record_fault(node, "SIGTERM");
             scenario.cluster.signal(node, Signal::TERM)?;
             std::thread::sleep(gap);
         }
         for node in order {
-            let (failed, said) = scenario.cluster.nodes[node].wait_for_its_end(END)?;
-            ensure!(!failed, "node-{node} does not end well: {said}");
+            let (failed, output) = scenario.cluster.nodes[node].wait_for_exit(EXIT_TIMEOUT)?;
+            ensure!(!failed, "node-{node} exited with an error: {output}");
         }
         std::fs::remove_dir_all(&scenario.cluster.nodes[lost].dir)?;
         for node in order.into_iter().filter(|node| *node != lost) {
-            scenario.start_again(node)?;
+            scenario.restart(node)?;
         }
         let leader = scenario.cluster.leader()?;
-        scenario.start_again(lost)?;
-        scenario.cluster.wait_until_whole()?;
+        scenario.restart(lost)?;
+        scenario.cluster.wait_until_healthy()?;
         line(format_args!(
             "crash/orderly-stops: {order:?} {gap:?} apart, node-{lost} lost its disk, node-{leader} led"
         ));

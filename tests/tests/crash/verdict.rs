@@ -1,4 +1,4 @@
-//! What a history says: the figures of a run, and what must never be in them.
+//! Checks a history for lost, phantom and needlessly repeated deliveries, and summarizes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,11 +8,11 @@ use super::history::{Call, Event, Kind};
 /// Counts of a run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
-    /// Answered with 202.
+    /// Requests acknowledged with 202.
     pub(super) accepted: usize,
-    /// Definitely not stored, by status (0: the request could not be sent).
+    /// Requests that were definitely not stored, by status (0: the request could not be sent).
     pub(super) refused: BTreeMap<u16, usize>,
-    /// Sent with unknown outcome; and how many of them the function has received.
+    /// Requests with an unknown outcome, and how many of them the function received.
     pub(super) unknown: usize,
     pub(super) unknown_delivered: usize,
     /// Requests that the function has answered with 200.
@@ -21,10 +21,10 @@ pub(super) struct Summary {
     pub(super) deliveries: usize,
     /// Retries after a failed attempt, as configured.
     pub(super) retries: usize,
-    /// Further calls of a request: its node, or the word of its end, was lost.
+    /// Redeliveries after the loss of a node or of an attempt's result.
     pub(super) repeats: usize,
-    /// How often what was done to nodes cost one of them its deliveries, as the log sees it.
-    pub(super) disturbances: usize,
+    /// Faults that may have caused a node's deliveries to be reassigned.
+    pub(super) faults: usize,
     /// The longest time from a 202 to the request's first complete delivery, in microseconds.
     pub(super) slowest: u64,
 }
@@ -36,7 +36,7 @@ impl fmt::Display for Summary {
         write!(
             f,
             "{} accepted, {refused} refused ({}), {} unknown ({} of them delivered); {} delivered in {} calls: {} \
-             retries, {} repeats after {} disturbances; slowest {} ms",
+             retries, {} repeats after {} faults; slowest {} ms",
             self.accepted,
             by_status.join(", "),
             self.unknown,
@@ -45,7 +45,7 @@ impl fmt::Display for Summary {
             self.deliveries,
             self.retries,
             self.repeats,
-            self.disturbances,
+            self.faults,
             self.slowest / 1000
         )
     }
@@ -59,25 +59,23 @@ struct Request<'a> {
     /// Starts of calls of the function, with their attempt numbers.
     calls: Vec<&'a Event>,
     done_at: Option<u64>,
-    failed_tries: BTreeSet<u32>,
+    failed_attempts: BTreeSet<u32>,
 }
 
-/// The run's figures, and everything that is wrong with it. `slots`: calls at once, which is what one lost process can
-/// have repeated at most.
-pub(super) fn judge(events: &[Event], slots: usize) -> (Summary, Vec<String>) {
+/// Returns the summary of a run and all violations. `slots` is the concurrency limit, and so the maximum number of
+/// redeliveries per fault.
+pub(super) fn check_history(events: &[Event], slots: usize) -> (Summary, Vec<String>) {
     let (requests, mut summary) = gather(events);
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (id, request) in &requests {
-        judge_one(id, request, &mut summary, &mut wrong);
+        check_request(id, request, &mut summary, &mut violations);
     }
-    let most = slots * summary.disturbances;
+    let most = slots * summary.faults;
     if summary.repeats > most {
-        wrong.push(format!(
-            "{} repeated calls, and {} disturbances explain {most} at most",
-            summary.repeats, summary.disturbances
-        ));
+        violations
+            .push(format!("{} repeated calls, and {} faults explain {most} at most", summary.repeats, summary.faults));
     }
-    (summary, wrong)
+    (summary, violations)
 }
 
 fn gather(events: &[Event]) -> (BTreeMap<&str, Request<'_>>, Summary) {
@@ -85,7 +83,7 @@ fn gather(events: &[Event]) -> (BTreeMap<&str, Request<'_>>, Summary) {
     let mut summary = Summary::default();
     for event in events {
         if event.call == Call::Disturb {
-            summary.disturbances += usize::from(event.kind == Kind::Info);
+            summary.faults += usize::from(event.kind == Kind::Info);
             continue;
         }
         if event.call == Call::Drained {
@@ -100,7 +98,7 @@ fn gather(events: &[Event]) -> (BTreeMap<&str, Request<'_>>, Summary) {
                 request.done_at = request.done_at.or(Some(event.at));
             }
             (_, Kind::Ok) => {
-                request.failed_tries.extend(event.try_number);
+                request.failed_attempts.extend(event.try_number);
             }
             (_, Kind::Fail | Kind::Info) => {}
         }
@@ -108,35 +106,36 @@ fn gather(events: &[Event]) -> (BTreeMap<&str, Request<'_>>, Summary) {
     (requests, summary)
 }
 
-fn judge_one(id: &str, request: &Request<'_>, summary: &mut Summary, wrong: &mut Vec<String>) {
+fn check_request(id: &str, request: &Request<'_>, summary: &mut Summary, violations: &mut Vec<String>) {
     count_calls(request, summary);
     let Some(sent) = request.sent else {
-        wrong.push(format!("{id} was delivered and never sent"));
+        violations.push(format!("{id} was delivered and never sent"));
         return;
     };
-    let elements: BTreeSet<_> = request.calls.iter().map(|call| &call.element).collect();
-    if elements.len() > 1 {
-        wrong.push(format!("{id} was sent once and delivered as {elements:?}"));
+    let request_ids: BTreeSet<_> = request.calls.iter().map(|call| &call.request_id).collect();
+    if request_ids.len() > 1 {
+        violations.push(format!("{id} was sent once and delivered as {request_ids:?}"));
     }
     if request.calls.iter().any(|call| call.at < sent.at) {
-        wrong.push(format!("{id} was delivered before it was sent"));
+        violations.push(format!("{id} was delivered before it was sent"));
     }
     summary.delivered += usize::from(request.done_at.is_some());
     match request.reply.map(|reply| (reply.kind, reply)) {
         Some((Kind::Ok, reply)) => {
             summary.accepted += 1;
             match request.done_at {
-                None => wrong.push(format!("{id} ({:?}) was acknowledged and is lost", reply.element)),
+                None => violations.push(format!("{id} ({:?}) was acknowledged and is lost", reply.request_id)),
                 Some(done) => summary.slowest = summary.slowest.max(done.saturating_sub(reply.at)),
             }
-            if elements.iter().any(|element| **element != reply.element) {
-                wrong.push(format!("{id} was acknowledged as {:?} and delivered as {elements:?}", reply.element));
+            if request_ids.iter().any(|request_id| **request_id != reply.request_id) {
+                violations
+                    .push(format!("{id} was acknowledged as {:?} and delivered as {request_ids:?}", reply.request_id));
             }
         }
         Some((Kind::Fail, reply)) => {
             *summary.refused.entry(reply.status.unwrap_or(0)).or_default() += 1;
             if !request.calls.is_empty() {
-                wrong.push(format!("{id} was refused ({:?}) and delivered", reply.status));
+                violations.push(format!("{id} was refused ({:?}) and delivered", reply.status));
             }
         }
         _ => {
@@ -146,14 +145,13 @@ fn judge_one(id: &str, request: &Request<'_>, summary: &mut Summary, wrong: &mut
     }
 }
 
-/// A call is the first of its request, or a retry (a try before it failed, and this one has its own number), or a
-/// repeat.
+/// Classifies each delivery as the first one, a retry (a new attempt number after a failed attempt), or a repeat.
 fn count_calls(request: &Request<'_>, summary: &mut Summary) {
     summary.deliveries += request.calls.len();
     let mut seen = BTreeSet::new();
     for (count, call) in request.calls.iter().enumerate() {
         let number = call.try_number.unwrap_or(0);
-        let is_retry = number > 1 && request.failed_tries.contains(&(number - 1)) && !seen.contains(&number);
+        let is_retry = number > 1 && request.failed_attempts.contains(&(number - 1)) && !seen.contains(&number);
         if is_retry {
             summary.retries += 1;
         } else if count > 0 {
@@ -163,8 +161,8 @@ fn count_calls(request: &Request<'_>, summary: &mut Summary) {
     }
 }
 
-/// The longest time without a 202 after each of `kills`, in microseconds, sorted. Looks `window` ahead, or until the next
-/// of them.
+/// Returns the longest time without a 202 after each of `kills`, in microseconds, sorted. Looks `window` ahead, or
+/// until the next kill.
 pub(super) fn outages(events: &[Event], kills: &[u64], window: u64) -> Vec<u64> {
     let is_accepted = |event: &&Event| event.call == Call::Enqueue && event.kind == Kind::Ok;
     let accepted: Vec<u64> = events.iter().filter(is_accepted).map(|event| event.at).collect();
@@ -176,7 +174,7 @@ pub(super) fn outages(events: &[Event], kills: &[u64], window: u64) -> Vec<u64> 
             let within = accepted.iter().filter(|at| (*kill..end.min(kill + window)).contains(*at));
             let mut last = *kill;
             let gaps = within.map(|at| at - std::mem::replace(&mut last, *at)).max();
-            // Without any the whole window is one.
+            // Without any 202 the outage is the whole window.
             gaps.unwrap_or(window)
         })
         .collect();
@@ -191,7 +189,7 @@ mod tests {
     fn event(at: u64, kind: Kind, call: Call, id: &str) -> Event {
         let mut event = Event::new("test", kind, call, id);
         event.at = at;
-        event.element = (call != Call::Enqueue || kind == Kind::Ok).then(|| "element".to_owned());
+        event.request_id = (call != Call::Enqueue || kind == Kind::Ok).then(|| "request".to_owned());
         event.try_number = (call == Call::Deliver).then_some(1);
         event.status = match (call, kind) {
             (Call::Enqueue, Kind::Ok) => Some(202),
@@ -203,21 +201,21 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(events: &[(Kind, Call, &str)], wrong: &[&str]) -> Summary {
+    fn check(events: &[(Kind, Call, &str)], violations: &[&str]) -> Summary {
         let events: Vec<Event> = (0..).zip(events).map(|(at, (kind, call, id))| event(at, *kind, *call, id)).collect();
-        let (summary, found) = judge(&events, 1);
-        assert_eq!(found, wrong, "{events:?}");
+        let (summary, found) = check_history(&events, 1);
+        assert_eq!(found, violations, "{events:?}");
         summary
     }
 
     #[test]
-    fn what_is_acknowledged_is_delivered() {
+    fn detects_lost_and_phantom_requests() {
         use Call::{Deliver, Enqueue};
         use Kind::{Fail, Info, Invoke, Ok};
         let whole = [(Invoke, Enqueue, "a"), (Ok, Enqueue, "a"), (Invoke, Deliver, "a"), (Ok, Deliver, "a")];
         let summary = check(&whole, &[]);
         assert_eq!((summary.accepted, summary.delivered, summary.deliveries, summary.repeats), (1, 1, 1, 0));
-        let lost = r#"a (Some("element")) was acknowledged and is lost"#;
+        let lost = r#"a (Some("request")) was acknowledged and is lost"#;
         check(&whole[..2], &[lost]);
         check(&whole[..3], &[lost]);
         check(&whole[2..], &["a was delivered and never sent"]);
@@ -234,7 +232,7 @@ mod tests {
         use Kind::{Info, Invoke, Ok};
         let mut events = vec![(Invoke, Enqueue, "a"), (Ok, Enqueue, "a")];
         events.extend([(Invoke, Deliver, "a"), (Ok, Deliver, "a"), (Invoke, Deliver, "a")]);
-        check(&events, &["1 repeated calls, and 0 disturbances explain 0 at most"]);
+        check(&events, &["1 repeated calls, and 0 faults explain 0 at most"]);
         events.push((Info, Disturb, "node-0"));
         assert_eq!(check(&events, &[]).repeats, 1);
     }

@@ -49,6 +49,8 @@ fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
     for screen in SCREENS {
         browser.set_screen(*screen)?;
         for (page, text) in PAGES {
+            // The traffic page shows only recent calls, and a busy machine needs minutes for all pages.
+            http1::get(gateway.address, "/function/catalog/hello/x")?;
             browser.open(&link)?;
             browser.evaluate(format!("location.hash = '#/{page}'"))?;
             // The bar also has some of these texts, before the page is there.
@@ -74,7 +76,7 @@ fn asks_for_a_token() -> Result<()> {
     browser.enter("#token", token)?;
     browser.click("main button", "Sign in")?;
     browser.see("tr", "catalog")?;
-    // The token is in no address, where others could see it later.
+    // The token must not end up in the browser's history.
     ensure!(!browser.evaluate("location.href")?.to_string().contains(token));
     drop(gateway);
     browser.see("#live", "No connection since")?;
@@ -83,9 +85,9 @@ fn asks_for_a_token() -> Result<()> {
 
 /// Long names and reasons, a thousand functions, and none.
 #[test]
-fn fits_whatever_it_shows() -> Result<()> {
-    let Some(program) = chromium("fits_whatever_it_shows") else { return Ok(()) };
-    let mut browser = Browser::start(&program)?;
+fn layout_fits_extreme_content() -> Result<()> {
+    let Some(binary) = chromium("layout_fits_extreme_content") else { return Ok(()) };
+    let mut browser = Browser::start(&binary)?;
     let long = || {
         shop().into_iter().map(|one| Example { name: one.name.repeat(6), reason: one.reason.replace(' ', "-"), ..one })
     };
@@ -106,20 +108,20 @@ fn fits_whatever_it_shows() -> Result<()> {
     Ok(())
 }
 
-fn check(browser: &mut Browser, url: &str, axe: &str, place: &str) -> Result<()> {
-    ensure_clean(browser, url, place)?;
+fn check(browser: &mut Browser, url: &str, axe: &str, context: &str) -> Result<()> {
+    ensure_clean(browser, url, context)?;
     browser.evaluate(format!("{axe};0"))?;
     let findings =
         "axe.run().then(({ violations }) => violations.map(({ id, nodes }) => [id, nodes.map((node) => node.html)]))";
     let findings = browser.evaluate(findings)?;
-    ensure!(findings.as_array().is_some_and(Vec::is_empty), "{place}: {findings:#}");
+    ensure!(findings.as_array().is_some_and(Vec::is_empty), "{context}: {findings:#}");
     Ok(())
 }
 
-fn ensure_clean(browser: &mut Browser, url: &str, place: &str) -> Result<()> {
-    let complaints = browser.complaints(url);
-    ensure!(complaints.is_empty(), "{place}: {complaints:#?}");
+fn ensure_clean(browser: &mut Browser, url: &str, context: &str) -> Result<()> {
+    let problems = browser.problems(url);
+    ensure!(problems.is_empty(), "{context}: {problems:#?}");
     let surplus = browser.evaluate("document.documentElement.scrollWidth - innerWidth")?;
-    ensure!(surplus.as_i64().is_some_and(|surplus| surplus <= 0), "{place} is {surplus} px too wide");
+    ensure!(surplus.as_i64().is_some_and(|surplus| surplus <= 0), "{context} is {surplus} px too wide");
     Ok(())
 }

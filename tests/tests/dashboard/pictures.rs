@@ -1,4 +1,4 @@
-//! The pictures of `docs/images`, for people to look at. `SLIMFAAS_PICTURES=1` writes them.
+//! The screenshots in `docs/images`. `SLIMFAAS_PICTURES=1` updates them.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use slimfaas_tests::report::line;
 
 use super::{chromium, stage};
 
-/// So that the repository stays small.
+/// Maximum size of a screenshot in bytes, which keeps the repository small.
 const BYTES_MAX: usize = 150_000;
 
 const DESK: Screen = Screen { width: 1280, height: 800, is_dark: false };
@@ -24,9 +24,9 @@ const PICTURES: &[(&str, &str, Screen)] = &[
 
 #[test]
 fn pictures_are_small() -> Result<()> {
-    let Some(program) = chromium("pictures_are_small") else { return Ok(()) };
+    let Some(binary) = chromium("pictures_are_small") else { return Ok(()) };
     let stage = stage::start(&stage::shop())?;
-    let mut browser = Browser::start(&program)?;
+    let mut browser = Browser::start(&binary)?;
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images");
     for (name, page, screen) in PICTURES {
         browser.set_screen(*screen)?;
@@ -35,12 +35,12 @@ fn pictures_are_small() -> Result<()> {
         if page.contains('/') {
             browser.see("aside .log", "Scaled")?;
         }
-        let picture = browser.picture()?;
-        ensure!(picture.len() <= BYTES_MAX, "{name} has {} bytes", picture.len());
+        let screenshot = browser.screenshot()?;
+        ensure!(screenshot.len() <= BYTES_MAX, "{name} has {} bytes", screenshot.len());
         if std::env::var_os("SLIMFAAS_PICTURES").is_some() {
             std::fs::create_dir_all(&dir)?;
             let file = dir.join(format!("{name}.webp"));
-            std::fs::write(&file, picture)?;
+            std::fs::write(&file, screenshot)?;
             line(file.display());
         }
     }

@@ -1,4 +1,4 @@
-//! What operators ask, answered by the dashboard alone.
+//! Operator questions that the dashboard alone must answer.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use slimfaas_tests::process::free_address;
 use super::{MANIFEST, open};
 
 #[test]
-fn why_is_it_up_or_not() -> Result<()> {
-    let Some(mut dashboard) = open("why_is_it_up_or_not", MANIFEST)? else { return Ok(()) };
+fn explains_the_state_of_functions() -> Result<()> {
+    let Some(mut dashboard) = open("explains_the_state_of_functions", MANIFEST)? else { return Ok(()) };
     let address = dashboard.gateway.address;
     let browser = &mut dashboard.browser;
     browser.see("tr.is-Asleep", "catalog")?;
@@ -32,8 +32,8 @@ fn why_is_it_up_or_not() -> Result<()> {
 }
 
 #[test]
-fn what_did_the_cold_start_spend_its_time_on() -> Result<()> {
-    let Some(mut dashboard) = open("what_did_the_cold_start_spend_its_time_on", MANIFEST)? else { return Ok(()) };
+fn shows_cold_start_phases() -> Result<()> {
+    let Some(mut dashboard) = open("shows_cold_start_phases", MANIFEST)? else { return Ok(()) };
     http1::get(dashboard.gateway.address, "/function/catalog/hello/x")?;
     dashboard.go("functions/default/catalog")?;
     let start = dashboard.browser.see("aside .waterfall", "Startup")?;
@@ -42,8 +42,8 @@ fn what_did_the_cold_start_spend_its_time_on() -> Result<()> {
 }
 
 #[test]
-fn who_calls_whom_and_which_gateway_leads() -> Result<()> {
-    let Some(mut dashboard) = open("who_calls_whom_and_which_gateway_leads", MANIFEST)? else { return Ok(()) };
+fn shows_traffic_and_the_leader() -> Result<()> {
+    let Some(mut dashboard) = open("shows_traffic_and_the_leader", MANIFEST)? else { return Ok(()) };
     let url = format!("http://{}/function/prices/hello/x", dashboard.gateway.entrypoint());
     let answer = http1::get(dashboard.gateway.address, format!("/function/catalog/call?url={url}"))?;
     ensure!(answer.status == 200, "{}", answer.text());
@@ -55,17 +55,17 @@ fn who_calls_whom_and_which_gateway_leads() -> Result<()> {
     Ok(())
 }
 
-/// It is found by its id, fails twice, and succeeds when it is replayed.
+/// A queued request is found by its id, fails twice, and succeeds when it is replayed.
 #[test]
-fn where_is_my_request_and_which_attempt_failed() -> Result<()> {
-    let Some(mut dashboard) = open("where_is_my_request_and_which_attempt_failed", MANIFEST)? else { return Ok(()) };
+fn finds_and_replays_a_dead_letter() -> Result<()> {
+    let Some(mut dashboard) = open("finds_and_replays_a_dead_letter", MANIFEST)? else { return Ok(()) };
     let database = free_address()?;
     let target = format!("/async-function/invoices/call?url=http://{database}/order");
     let answer = http1::get(dashboard.gateway.address, &target)?;
     let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();
     let browser = &mut dashboard.browser;
     browser.enter("#search", &id)?;
-    browser.see("aside .verdict", "Failed for good")?;
+    browser.see("aside .verdict", "Failed permanently")?;
     let attempts = browser.see("aside .plain", "502")?;
     ensure!(attempts.matches("502").count() == 2, "{attempts}");
     browser.see("aside .output", "/call?url=")?;
@@ -74,8 +74,9 @@ fn where_is_my_request_and_which_attempt_failed() -> Result<()> {
     browser.click("aside button", "Replay")?;
     browser.see("aside .verdict", "Done")?;
     ensure!(repaired.requests().len() == 1);
-    ensure!(browser.evaluate("document.querySelector('nav .count')")?.is_null());
-    Ok(())
+    http1::eventually("no dead letter badge", Duration::from_secs(60), || {
+        Ok(browser.evaluate("document.querySelector('nav .count')")?.is_null().then_some(()))
+    })
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The dashboard's files with a made-up state: for pictures, and for texts and numbers that no small cluster has.
+//! Serves the dashboard with mock data, for screenshots and for states that a small cluster does not reach.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub(super) struct Example {
     pub(super) traffic: (f64, Option<u32>, f64),
     /// Queued requests: ready, dead, and the age of the oldest.
     pub(super) queue: (u32, u32, Option<u32>),
-    /// Milliseconds.
+    /// Duration of the last cold start, in milliseconds.
     pub(super) cold_start: f64,
 }
 
@@ -128,7 +128,7 @@ fn state(functions: &[Example]) -> Value {
     })
 }
 
-/// What happened to every function.
+/// Returns the history that is shown for every function.
 fn history() -> Value {
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()) * 1000;
     let entry = |minutes: u64, kind, text, details| json!({ "At": now - minutes * 60_000, "Count": 1, "Kind": kind, "Text": text, "Details": details });

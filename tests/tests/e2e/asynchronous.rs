@@ -1,21 +1,19 @@
-//! Asynchronous calls on three gateways: from zero, spread over all of them, through the loss of the leader.
+//! Queued requests on three gateways wake their function and survive the loss of the leader.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::{http1, metrics, report};
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 
-const SOON: Duration = Duration::from_secs(60);
 const CALLS: usize = 200;
 
 #[test]
-fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
+fn delivers_queued_requests_after_leader_crash() -> Result<()> {
     let Some(fixture) = Fixture::install("asynchronous", &Install { replicas: 3, ..Install::default() })? else {
         return Ok(());
     };
@@ -27,11 +25,12 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
     );
     fixture.apply(&Workload { annotations: &[FUNCTION, idle, retries], ..Workload::default() }.yaml())?;
     fixture.wait_known("fibonacci")?;
+    wait("a leader", TIMEOUT, || leader(&fixture))?;
 
     let mut accepted = BTreeSet::new();
     let mut refused = 0;
     for number in 0..CALLS {
-        // Slow enough that much is still stored when the leader goes.
+        // Slow enough that many requests are still queued when the leader is killed.
         let answer = fixture.call("/async-function/fibonacci/slow?ms=100");
         match answer {
             Ok(answer) if answer.status == 202 => {
@@ -46,15 +45,15 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
             Err(_broken) => refused += 1,
         }
         if number == CALLS / 2 {
-            let leader = wait("a leader", SOON, || leader(&fixture))?;
+            let leader = wait("a leader", TIMEOUT, || leader(&fixture))?;
             fixture.kubectl(&["delete", "pod", &leader, "--grace-period=0", "--force"])?;
         }
     }
     report::line(format_args!("{} of {CALLS} accepted, {refused} refused while there was no leader", accepted.len()));
     ensure!(accepted.len() > CALLS / 2, "{} of {CALLS} were accepted", accepted.len());
-    // A gateway that has just come back may know nothing yet: the one that knows most counts.
-    let outcome = wait("every accepted call is delivered", SOON, || {
-        // Of one look: what is delivered between two looks would be in neither.
+    // A restarted gateway may not have caught up yet, so the highest value counts.
+    let outcome = wait("every accepted call is delivered", TIMEOUT, || {
+        // Both numbers come from one scrape: a request delivered between two scrapes would be in neither.
         let scrapes = scrapes(&fixture)?;
         let most = |name: &str| -> Result<u64> {
             let all = scrapes.iter().map(|(_, text)| metrics::sum(text, name, &[])).collect::<Result<Vec<_>>>()?;
@@ -68,13 +67,13 @@ fn accepted_calls_are_delivered_though_the_leader_dies() -> Result<()> {
         Ok((stored == 0 && delivered > 0).then_some(delivered))
     });
     let delivered = outcome.with_context(|| stored(&fixture))?;
-    let voters = of_each(&fixture, "slimfaas_store_voters")?;
+    let voters = metric_per_gateway(&fixture, "slimfaas_store_voters")?;
     report::line(format_args!("{delivered} delivered; the gateways see {voters:?} voters"));
     ensure!(delivered >= accepted.len() as u64, "{delivered} of {} were delivered", accepted.len());
     fixture.wait_ready("slimfaas", 3)
 }
 
-/// The pod that leads the store, as it says itself.
+/// Returns the pod that reports itself as the store's leader.
 fn leader(fixture: &Fixture) -> Result<Option<String>> {
     for (name, text) in scrapes(fixture)? {
         if metrics::sum(&text, "slimfaas_store_leads", &[])? == 1 {
@@ -84,12 +83,12 @@ fn leader(fixture: &Fixture) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// One metric of each gateway that answers.
-fn of_each(fixture: &Fixture, metric: &str) -> Result<Vec<u64>> {
+/// Returns the value of `metric` on each reachable gateway.
+fn metric_per_gateway(fixture: &Fixture, metric: &str) -> Result<Vec<u64>> {
     scrapes(fixture)?.iter().map(|(_, text)| metrics::sum(text, metric, &[])).collect()
 }
 
-/// All metrics of each gateway that answers, by its name.
+/// Returns the pod name and the metrics of each reachable gateway.
 fn scrapes(fixture: &Fixture) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for pod in fixture.list("pods", "app.kubernetes.io/name=slimfaas")? {
@@ -103,7 +102,7 @@ fn scrapes(fixture: &Fixture) -> Result<Vec<(String, String)>> {
     Ok(all)
 }
 
-/// What each gateway says of the store.
+/// Returns the store metrics and logs of all gateways, for failure messages.
 fn stored(fixture: &Fixture) -> String {
     let of_interest = |line: &&str| {
         ["slimfaas_store_", "slimfaas_async_", "slimfaas_function_queue_"].iter().any(|name| line.starts_with(name))

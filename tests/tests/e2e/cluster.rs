@@ -1,61 +1,123 @@
-//! The cluster, by way of kubectl.
+//! Access to the Kubernetes cluster. Changes go through kubectl. Reads go through one `kubectl proxy` per test, because
+//! starting kubectl for each poll would occupy a CPU.
 
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use slimfaas_tests::http1;
 use slimfaas_tests::require::skip_or_fail;
 
-/// Between two looks at what only polling shows.
-const POLL: Duration = Duration::from_millis(50);
+/// Maximum wait for a change in the cluster, generous enough for a busy machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+/// Environment variable with the path of the API server's audit log, which has one JSON object per line.
+pub(super) const AUDIT_LOG: &str = "SLIMFAAS_AUDIT_LOG";
+/// Bounds of the pause between two polls.
+const POLL_MIN: Duration = Duration::from_millis(100);
+const POLL_MAX: Duration = Duration::from_millis(500);
 
-/// One test at a time has it.
+/// The way a test shares the cluster. File locks enforce it across threads and processes; nextest's test groups order
+/// the tests so that they rarely wait for a lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClusterAccess {
+    /// The test only uses its own namespaces.
+    Shared,
+    /// The test installs agents, of which a node can run only one. Gateways without a salt ignore the agents' tags, so
+    /// `Shared` tests are not affected.
+    Agents,
+    /// The test disrupts the control plane and runs alone.
+    Exclusive,
+}
+
+impl ClusterAccess {
+    /// Waits for the access, which lasts until the returned files are closed.
+    fn lock(self) -> Result<[File; 2]> {
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        std::fs::create_dir_all(dir)?;
+        let agents = File::create(dir.join("e2e-agents.lock"))?;
+        let cluster = File::create(dir.join("e2e-cluster.lock"))?;
+        match self {
+            Self::Shared => cluster.lock_shared()?,
+            Self::Agents => agents.lock().and_then(|()| cluster.lock_shared())?,
+            Self::Exclusive => cluster.lock()?,
+        }
+        Ok([agents, cluster])
+    }
+}
+
+/// One test's connection to the cluster.
 pub(super) struct Cluster {
+    pub(super) access: ClusterAccess,
     kubectl: PathBuf,
-    _alone: MutexGuard<'static, ()>,
+    proxy_address: SocketAddr,
+    _proxy: KubectlProxy,
+    _locks: [File; 2],
 }
 
 impl Cluster {
-    /// The cluster of KUBECONFIG; `None` after saying why there is none.
-    pub(super) fn for_test(name: &str) -> Option<Self> {
-        static ALONE: Mutex<()> = Mutex::new(());
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        match Self::find(alone) {
+    /// Connects to the cluster of `KUBECONFIG`. Returns `None` if there is none and the test is skipped.
+    pub(super) fn for_test(name: &str, access: ClusterAccess) -> Option<Self> {
+        match Self::connect(access) {
             Ok(cluster) => Some(cluster),
             Err(error) => {
-                skip_or_fail("e2e", name, format_args!("{error:#}; cargo xtask test e2e makes a cluster"));
+                skip_or_fail("e2e", name, format_args!("{error:#}; cargo xtask test e2e starts a cluster"));
                 None
             }
         }
     }
 
-    fn find(alone: MutexGuard<'static, ()>) -> Result<Self> {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        ensure!(set("KUBECONFIG").is_some(), "KUBECONFIG is not set");
-        let kubectl = set("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
-        let cluster = Self { kubectl, _alone: alone };
-        cluster.kubectl(&["get", "nodes", "--output=name"]).context("the cluster of KUBECONFIG does not answer")?;
+    fn connect(access: ClusterAccess) -> Result<Self> {
+        if let Some(reason) = variable("SLIMFAAS_NO_CLUSTER") {
+            bail!("{}", reason.display());
+        }
+        ensure!(variable("KUBECONFIG").is_some(), "KUBECONFIG is not set");
+        let kubectl = variable("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
+        let locks = access.lock().context("cannot lock the cluster")?;
+        let (proxy, proxy_address) = KubectlProxy::start(&kubectl)?;
+        let cluster = Self { access, kubectl, proxy_address, _proxy: proxy, _locks: locks };
+        cluster.nodes().context("the cluster of KUBECONFIG does not respond")?;
         Ok(cluster)
     }
 
-    /// What kubectl writes to its output.
+    /// Runs kubectl and returns its standard output.
     pub(super) fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         self.run(arguments, None)
     }
 
-    /// Applies manifests, server side: the API server's validation is part of the test.
+    /// Applies manifests server-side, so that the API server's validation is part of the test.
     pub(super) fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
         let arguments = ["apply", "--server-side", "--namespace", namespace, "--filename=-"];
         self.run(&arguments, Some(yaml)).map(drop)
     }
 
-    pub(super) fn json(&self, arguments: &[&str]) -> Result<Value> {
-        let text = self.kubectl(&[arguments, &["--output=json"]].concat())?;
-        serde_json::from_str(&text).context("kubectl gave no JSON")
+    /// Returns the NodeList.
+    pub(super) fn nodes(&self) -> Result<Value> {
+        self.read("/api/v1/nodes")
+    }
+
+    /// Returns one object; fails if it does not exist.
+    pub(super) fn get(&self, namespace: &str, kind: &str, name: &str) -> Result<Value> {
+        self.read(&format!("{}/{name}", collection_path(namespace, kind)))
+    }
+
+    /// Returns the objects that match a label selector; an empty selector matches all.
+    pub(super) fn list(&self, namespace: &str, kind: &str, selector: &str) -> Result<Vec<Value>> {
+        let mut list = self.read(&format!("{}?labelSelector={selector}", collection_path(namespace, kind)))?;
+        Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())
+    }
+
+    fn read(&self, path: &str) -> Result<Value> {
+        // The proxy rejects other host names.
+        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        let response = http1::request(self.proxy_address, &request)?;
+        ensure!(response.status == 200, "GET {path}: {} {}", response.status, response.text());
+        serde_json::from_slice(&response.body).with_context(|| format!("GET {path}: invalid JSON"))
     }
 
     fn run(&self, arguments: &[&str], input: Option<&str>) -> Result<String> {
@@ -64,27 +126,74 @@ impl Cluster {
         command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
         let mut child = command.spawn().with_context(|| format!("cannot run {}", self.kubectl.display()))?;
         if let Some(input) = input {
-            child.stdin.take().context("kubectl has no input")?.write_all(input.as_bytes())?;
+            child.stdin.take().context("stdin is piped")?.write_all(input.as_bytes())?;
         }
         let output = child.wait_with_output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "kubectl {}: {said}", arguments.join(" "));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "kubectl {}: {stderr}", arguments.join(" "));
         Ok(String::from_utf8(output.stdout)?)
     }
 }
 
-/// Looks again and again until `what` is so.
-pub(super) fn wait<T>(what: &str, timeout: Duration, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+/// A `kubectl proxy` process, which is killed on drop.
+struct KubectlProxy(Child);
+
+impl KubectlProxy {
+    /// Starts a read-only proxy on a free loopback port.
+    fn start(kubectl: &Path) -> Result<(Self, SocketAddr)> {
+        let mut command = Command::new(kubectl);
+        command.args(["proxy", "--port=0", "--reject-methods=POST,PUT,PATCH,DELETE"]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped());
+        let mut proxy = Self(command.spawn().with_context(|| format!("cannot run {}", kubectl.display()))?);
+        let mut line = String::new();
+        BufReader::new(proxy.0.stdout.as_mut().context("stdout is piped")?).read_line(&mut line)?;
+        let address = line.trim().strip_prefix("Starting to serve on ");
+        Ok((proxy, address.with_context(|| format!("kubectl proxy did not start: {line:?}"))?.parse()?))
+    }
+}
+
+impl Drop for KubectlProxy {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _killed = self.0.kill();
+        let _reaped = self.0.wait();
+    }
+}
+
+/// Returns the API path of a namespace's objects of `kind`, which may be singular or plural.
+fn collection_path(namespace: &str, kind: &str) -> String {
+    let kind = kind.trim_end_matches('s').to_lowercase();
+    let api = match kind.as_str() {
+        "daemonset" | "deployment" | "statefulset" => "apis/apps/v1",
+        "event" => "apis/events.k8s.io/v1",
+        "horizontalpodautoscaler" => "apis/autoscaling/v2",
+        "job" => "apis/batch/v1",
+        "role" => "apis/rbac.authorization.k8s.io/v1",
+        _ => "api/v1",
+    };
+    format!("/{api}/namespaces/{namespace}/{kind}s")
+}
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// Returns the path of the audit log, if `cargo xtask cluster` started the cluster.
+pub(super) fn audit_log() -> Option<OsString> {
+    variable(AUDIT_LOG)
+}
+
+/// Calls `poll` until it returns a value, retrying after errors too. Expensive polls are repeated less often.
+pub(super) fn wait<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
-        let last = match look() {
+        let began = Instant::now();
+        let last = match poll() {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => String::new(),
             Err(error) => format!(": {error:#}"),
         };
-        if Instant::now() > deadline {
-            bail!("not within {} s: {what}{last}", timeout.as_secs());
-        }
-        std::thread::sleep(POLL);
+        ensure!(Instant::now() < deadline, "timed out after {} s waiting for: {what}{last}", timeout.as_secs());
+        std::thread::sleep((began.elapsed() * 10).clamp(POLL_MIN, POLL_MAX));
     }
 }

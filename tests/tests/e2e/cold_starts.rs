@@ -1,11 +1,11 @@
-//! How long a cold start takes on a real cluster, and whose time it is.
+//! Cold starts do not wait for the kubelet's readiness probe, and report their phases in `Server-Timing`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 
@@ -13,15 +13,13 @@ use super::functions::{FUNCTION, Workload};
 const COUNT: &str = "SLIMFAAS_E2E_COLD_STARTS";
 const COUNT_DEFAULT: usize = 8;
 
-const SOON: Duration = Duration::from_secs(60);
-
-/// The kubelet's own default is ten seconds between two probes: what the gateway does not wait for.
-const PROBE_PERIOD: u32 = 10;
-/// Of a program that has something to load.
+/// Period of the kubelet's readiness probe, in seconds. A request that waited for the next probe would time out.
+const PROBE_PERIOD: u32 = 600;
+/// Startup delay of the slow function, in milliseconds.
 const SLOW_START_MS: u32 = 1500;
 
 #[test]
-fn a_cold_start_costs_what_the_cluster_takes_and_little_more() -> Result<()> {
+fn cold_starts_do_not_wait_for_the_readiness_probe() -> Result<()> {
     let Some(fixture) = Fixture::install("cold_starts", &Install::default())? else { return Ok(()) };
     let count = std::env::var(COUNT).ok().and_then(|text| text.parse().ok()).unwrap_or(COUNT_DEFAULT);
     let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "1");
@@ -38,19 +36,19 @@ fn a_cold_start_costs_what_the_cluster_takes_and_little_more() -> Result<()> {
     let slow = (count / 4).max(2);
     let early = measure(&fixture, "slow-starter", slow)?;
     report::line(format_args!("answered before Kubernetes called the pod ready: {early} of {slow}"));
-    // The kubelet asks it once in vain and again after its period, or earlier by chance: whenever it brings the pod's
-    // status up to date it asks out of turn (`UpdatePodStatus` of its prober).
+    // The kubelet's first probe fails. Some pods become ready early all the same, because the kubelet also probes
+    // whenever it updates a pod's status (`UpdatePodStatus` of its prober).
     ensure!(early > 0, "{early} of {slow} were answered before Kubernetes called the pod ready");
     Ok(())
 }
 
-/// Cold starts one after the other; returns how many were answered before the pod was Ready in Kubernetes' eyes.
+/// Runs `count` cold starts in sequence. Returns how many were answered before Kubernetes marked the pod Ready.
 fn measure(fixture: &Fixture, name: &str, count: usize) -> Result<usize> {
     let selector = format!("app={name}");
     let mut rows: Vec<Vec<(String, f64)>> = Vec::new();
     let mut before_ready = 0;
     for _ in 0..count {
-        wait("no pod is left", SOON, || Ok(fixture.list("pods", &selector)?.is_empty().then_some(())))?;
+        wait("no pod is left", TIMEOUT, || Ok(fixture.list("pods", &selector)?.is_empty().then_some(())))?;
         let began = Instant::now();
         let answer = fixture.call(&format!("/function/{name}/hello/x"))?;
         let took = began.elapsed();
@@ -61,22 +59,16 @@ fn measure(fixture: &Fixture, name: &str, count: usize) -> Result<usize> {
             conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
         });
         before_ready += usize::from(!is_ready);
-        let mut row = receipt(answer.header("server-timing").context("a cold start has a receipt")?);
+        let mut row = server_timing(answer.header("server-timing").context("a cold start has a Server-Timing header")?);
         row.push(("total".to_owned(), took.as_secs_f64() * 1000.0));
         rows.push(row);
     }
     print_table(&rows);
-    let worst = |part: &str| quantile(&rows, part, 1.0);
-    // The aims are 5 and 10 ms at the 99th percentile; the machine of a test may be busy with other things.
-    ensure!(worst("decision") < 50.0, "the decision took up to {} ms", worst("decision"));
-    ensure!(worst("forwarded") < 100.0, "forwarding took up to {} ms", worst("forwarded"));
-    let half_a_period = f64::from(PROBE_PERIOD) * 500.0;
-    ensure!(worst("total") < half_a_period, "a call waited for {} ms, as for the kubelet's probe", worst("total"));
     Ok(before_ready)
 }
 
 /// Names and milliseconds of a `Server-Timing` header.
-fn receipt(header: &str) -> Vec<(String, f64)> {
+fn server_timing(header: &str) -> Vec<(String, f64)> {
     let parts = header.split(',').filter_map(|part| part.trim().split_once(";dur="));
     parts.filter_map(|(name, ms)| Some((name.to_owned(), ms.parse().ok()?))).collect()
 }

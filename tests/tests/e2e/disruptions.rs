@@ -5,14 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::report;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-use super::load::Load;
+use super::load::{CLIENTS, Load};
 
 const PER_SECOND: u32 = 200;
-const SOON: Duration = Duration::from_secs(60);
-/// Between two disruptions.
+/// Duration of undisturbed load before and after each disruption.
 const CALM: Duration = Duration::from_secs(2);
 
 #[test]
@@ -27,7 +26,7 @@ fn rollouts_scaling_and_restarts_fail_no_request() -> Result<()> {
 
     undisturbed(&fixture, "a rolling update of the function", || {
         fixture.kubectl(&["rollout", "restart", "deployment/fibonacci"])?;
-        fixture.kubectl(&["rollout", "status", "deployment/fibonacci", "--timeout=60s"]).map(drop)
+        fixture.kubectl(&["rollout", "status", "deployment/fibonacci", "--timeout=120s"]).map(drop)
     })?;
     undisturbed(&fixture, "scaling to 1, to 5, down to 1 and back to 2", || {
         for replicas in [1, 5, 1, 2] {
@@ -48,23 +47,23 @@ fn rollouts_scaling_and_restarts_fail_no_request() -> Result<()> {
         fixture.kubectl(&["rollout", "status", "statefulset/slimfaas", "--timeout=120s"]).map(drop)
     })?;
 
-    // A pod that dies without a word: only what it was working on may fail.
+    // When a pod crashes, only its in-flight requests may fail.
     let killed = under_load(&fixture, || {
         let crash = fixture.call("/function/fibonacci/crash")?;
         assert_eq!(crash.status, 503, "{}", crash.text());
         ready(&fixture, 2)
     })?;
     report::line(format_args!("a pod is killed: {} requests, failed: {:#?}", killed.requests, killed.failures));
-    // 200 requests a second that take 20 ms: 4 run at once, 2 of them in one pod; a few more may just have begun.
-    ensure!(killed.failures.len() <= 8, "{:#?}", killed.failures);
+    // Each client has at most one request in flight.
+    ensure!(killed.failures.len() <= CLIENTS as usize, "{:#?}", killed.failures);
     Ok(())
 }
 
 fn ready(fixture: &Fixture, replicas: u64) -> Result<()> {
-    wait(&format!("{replicas} ready pods of fibonacci"), SOON, || {
+    wait(&format!("{replicas} ready pods of fibonacci"), TIMEOUT, || {
         Ok((fixture.get("deployment", "fibonacci")?["status"]["readyReplicas"] == replicas).then_some(()))
     })?;
-    wait(&format!("the gateway sees {replicas}"), SOON, || {
+    wait(&format!("the gateway sees {replicas}"), TIMEOUT, || {
         Ok((fixture.status("fibonacci")?["NumberReady"] == replicas).then_some(()))
     })
 }

@@ -1,4 +1,4 @@
-//! Events on a cluster: to every pod of a subscriber, from inside only where private, and from zero.
+//! Events reach every pod of a subscriber and wake functions; private events are accepted only from inside.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,11 +8,9 @@ use serde_json::Value;
 use slimfaas_tests::http1::{self, Connection};
 use slimfaas_tests::report;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
-
-const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
@@ -29,7 +27,7 @@ fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
         fixture.apply(&workload.yaml())?;
     }
     fixture.wait_known("sleeper")?;
-    wait("three listeners", SOON, || Ok((fixture.status("listener")?["NumberReady"] == 3).then_some(())))?;
+    wait("three listeners", TIMEOUT, || Ok((fixture.status("listener")?["NumberReady"] == 3).then_some(())))?;
 
     let deliveries = publish(&fixture, "/publish-event/reload/hello/you", "")?;
     ensure!(deliveries.iter().all(|delivery| delivery["Status"] == 200), "{deliveries:?}");
@@ -37,7 +35,7 @@ fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
 
     // This process is outside; a pod of the namespace is inside.
     assert_eq!(fixture.request("POST", "/publish-event/secret", "x")?.status, 404);
-    let caller = wait("the caller", SOON, || {
+    let caller = wait("the caller", TIMEOUT, || {
         let pods = fixture.list("pods", "app=caller")?;
         let ready = pods.iter().find(|pod| pod["status"]["containerStatuses"][0]["ready"] == true);
         Ok(ready.and_then(|pod| pod["status"]["podIP"].as_str().map(str::to_owned)))
@@ -46,7 +44,7 @@ fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
     let inside = http1::get(SocketAddr::new(caller.parse()?, 8080), format!("/call?method=POST&url={url}"))?;
     assert_eq!(inside.status, 204, "{}", inside.text());
 
-    // From zero, by a CloudEvent.
+    // A CloudEvent wakes a function.
     assert_eq!(fixture.replicas("deployment", "sleeper")?, 0);
     let attributes = "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /e2e\r\nce-type: com.example.wake\r\n";
     let began = Instant::now();
@@ -59,7 +57,7 @@ fn every_pod_gets_an_event_and_a_cloud_event_starts_a_function() -> Result<()> {
     fixture.wait_event("Deployment", "sleeper", "ScaledUp", "from 0 to 1 replicas")
 }
 
-/// What became of an event everywhere.
+/// Publishes an event and returns the outcome of each delivery.
 fn publish(fixture: &Fixture, target: &str, headers: &str) -> Result<Vec<Value>> {
     let mut connection = Connection::open(fixture.address)?;
     connection.stream().set_read_timeout(Some(Duration::from_secs(180)))?;

@@ -11,45 +11,53 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 
-use super::cluster::{Cluster, wait};
+use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
-/// What agents sign with: known to the test, which so can forge.
+/// Salt of workload identities. The tests know it and the tag key, so they can forge tags.
 pub(super) const SALT: &str = "000102030405060708090a0b0c0d0e0f";
 pub(super) const TAG_KEY: &str = "0f0e0d0c0b0a09080706050403020100";
-/// For a pod of the gateway to become ready.
-const READY: Duration = Duration::from_secs(60);
+/// Label selector of the agents' pods.
+const AGENTS: &str = "app.kubernetes.io/component=agent";
 
-/// Removed, with everything in it, when dropped.
+/// A namespace with a gateway. Dropping the fixture deletes the namespace.
 pub(super) struct Fixture {
     pub(super) cluster: Cluster,
     pub(super) namespace: String,
-    /// Of the gateway's Service.
+    /// Address of the gateway's Service.
     pub(super) address: SocketAddr,
 }
 
-/// What a test wants differently from `deploy/kustomize/overlays/dev`.
+/// Settings in which a test's installation differs from `deploy/kustomize/overlays/dev`.
 pub(super) struct Install<'a> {
     pub(super) replicas: u32,
     pub(super) env: &'a [(&'a str, &'a str)],
-    /// With node agents, whose cgroup is this one as their pods see it: a machine may hold more than its cluster.
+    /// Installs node agents that attach to this cgroup (a path inside their pods), so that processes outside the
+    /// cluster are not affected.
     pub(super) agents_cgroup: Option<&'a str>,
-    /// With agents that freeze pods: their options.
+    /// Enables freezing, with these environment variables for the agents.
     pub(super) freezing: Option<&'a [(&'a str, &'a str)]>,
+    /// Keeps all other tests off the cluster.
+    pub(super) is_exclusive: bool,
 }
 
 impl Default for Install<'_> {
     fn default() -> Self {
-        Self { replicas: 1, env: &[], agents_cgroup: None, freezing: None }
+        Self { replicas: 1, env: &[], agents_cgroup: None, freezing: None, is_exclusive: false }
     }
 }
 
 impl Fixture {
-    /// `None` after saying why there is no cluster.
+    /// Installs a gateway and waits until its Service works. Returns `None` if the test is skipped.
     pub(super) fn install(test: &str, install: &Install<'_>) -> Result<Option<Self>> {
-        let Some(cluster) = Cluster::for_test(test) else { return Ok(None) };
+        let access = match install {
+            Install { is_exclusive: true, .. } => ClusterAccess::Exclusive,
+            Install { agents_cgroup: Some(_), .. } => ClusterAccess::Agents,
+            _ => ClusterAccess::Shared,
+        };
+        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
         let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
         cluster.kubectl(&["create", "namespace", &namespace])?;
-        // From here on it is removed whatever happens.
+        // Created early, so that a failure below deletes the namespace.
         let mut fixture = Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
         if install.agents_cgroup.is_some() {
             let secrets = json!({"salt": SALT, "current": TAG_KEY});
@@ -63,10 +71,15 @@ impl Fixture {
         let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
         fixture.address = SocketAddr::new(ip.parse()?, 5000);
         fixture.wait_ready("slimfaas", install.replicas)?;
+        wait(
+            "kube-proxy routes to the gateway",
+            TIMEOUT,
+            || Ok((fixture.call("/ready")?.status == 200).then_some(())),
+        )?;
         Ok(Some(fixture))
     }
 
-    /// The manifests of `deploy/` with what the test changes.
+    /// Renders the manifests of `deploy/` with the test's settings.
     fn render(&self, install: &Install<'_>) -> Result<String> {
         let root = repository();
         let scratch = Scratch::new("kustomize")?;
@@ -78,6 +91,11 @@ impl Fixture {
                 |variable| json!({"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": variable}),
             ),
         );
+        if install.agents_cgroup.is_some() {
+            // One gateway per node, however the pods of other tests load the nodes.
+            let path = "/spec/template/spec/topologySpreadConstraints/0/whenUnsatisfiable";
+            patch.push(json!({"op": "replace", "path": path, "value": "DoNotSchedule"}));
+        }
         let mut kustomization = json!({
             "apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization",
             "namespace": self.namespace,
@@ -107,7 +125,7 @@ impl Fixture {
             patches.push(json!({"target": {"kind": "DaemonSet"}, "patch": patch.to_string()}));
         }
         std::fs::write(scratch.path().join("kustomization.yaml"), kustomization.to_string())?;
-        let dir = scratch.path().to_str().context("a directory with an odd name")?;
+        let dir = scratch.path().to_str().context("the path is not UTF-8")?;
         self.cluster.kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", dir])
     }
 
@@ -115,18 +133,17 @@ impl Fixture {
         self.cluster.apply(&self.namespace, yaml)
     }
 
-    /// kubectl within the namespace.
+    /// Runs kubectl in the namespace.
     pub(super) fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         self.cluster.kubectl(&[&["--namespace", &self.namespace], arguments].concat())
     }
 
     pub(super) fn get(&self, kind: &str, name: &str) -> Result<Value> {
-        self.cluster.json(&["--namespace", &self.namespace, "get", kind, name])
+        self.cluster.get(&self.namespace, kind, name)
     }
 
     pub(super) fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
-        let list = self.cluster.json(&["--namespace", &self.namespace, "get", kind, "--selector", selector])?;
-        Ok(list["items"].as_array().cloned().unwrap_or_default())
+        self.cluster.list(&self.namespace, kind, selector)
     }
 
     pub(super) fn replicas(&self, kind: &str, name: &str) -> Result<u64> {
@@ -139,9 +156,9 @@ impl Fixture {
         })
     }
 
-    /// Until a StatefulSet's pods are all ready and up to date.
+    /// Waits until all pods of a StatefulSet are ready and up to date.
     pub(super) fn wait_ready(&self, name: &str, replicas: u32) -> Result<()> {
-        let outcome = wait(&format!("{replicas} ready pods of {name}"), READY, || {
+        let outcome = wait(&format!("{replicas} ready pods of {name}"), TIMEOUT, || {
             let set = self.get("statefulset", name)?;
             let status = &set["status"];
             let is_current = status["updateRevision"] == status["currentRevision"]
@@ -167,8 +184,7 @@ impl Fixture {
 
     /// Reasons and notes of the Events about an object.
     pub(super) fn events(&self, kind: &str, name: &str) -> Result<Vec<(String, String)>> {
-        let list = self.cluster.json(&["--namespace", &self.namespace, "get", "events.events.k8s.io"])?;
-        let items = list["items"].as_array().cloned().unwrap_or_default();
+        let items = self.list("events", "")?;
         let about = |event: &&Value| event["regarding"]["kind"] == kind && event["regarding"]["name"] == name;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let ours = items.iter().filter(about).filter(|event| event["reportingController"] == "slimfaas");
@@ -177,22 +193,29 @@ impl Fixture {
 
     pub(super) fn wait_event(&self, kind: &str, name: &str, reason: &str, note: &str) -> Result<()> {
         let mut seen = Vec::new();
-        let outcome = wait(&format!("the Event {reason} {note:?} on {kind} {name}"), Duration::from_secs(20), || {
+        let outcome = wait(&format!("the Event {reason} {note:?} on {kind} {name}"), TIMEOUT, || {
             seen = self.events(kind, name)?;
             Ok(seen.iter().any(|(r, n)| r == reason && n.contains(note)).then_some(()))
         });
         outcome.with_context(|| format!("{seen:?}"))
     }
 
-    /// What the gateway says of one function.
+    /// Returns the status of a function as the gateway reports it.
     pub(super) fn status(&self, name: &str) -> Result<Value> {
         Ok(serde_json::from_slice(&self.call(&format!("/status-function/{name}"))?.body)?)
     }
 
     pub(super) fn wait_known(&self, name: &str) -> Result<()> {
-        wait(&format!("the gateway knows {name}"), Duration::from_secs(10), || {
+        wait(&format!("the gateway knows {name}"), TIMEOUT, || {
             Ok((self.call(&format!("/status-function/{name}"))?.status == 200).then_some(()))
         })
+    }
+
+    /// Deletes the agents and their cluster-wide RBAC objects, and waits until the nodes are free for other agents.
+    fn delete_agents(&self) -> Result<()> {
+        self.kubectl(&["delete", "daemonset", "slimfaas-agent", "--ignore-not-found"])?;
+        wait("no agent runs", TIMEOUT, || Ok(self.list("pods", AGENTS)?.is_empty().then_some(())))?;
+        self.cluster.kubectl(&["delete", "clusterrole,clusterrolebinding", "slimfaas-agent"]).map(drop)
     }
 
     pub(super) fn gateway_logs(&self) -> String {
@@ -206,6 +229,11 @@ impl Drop for Fixture {
         if std::thread::panicking() {
             report::line(format_args!("{}", self.gateway_logs()));
         }
+        if self.cluster.access == ClusterAccess::Agents
+            && let Err(error) = self.delete_agents()
+        {
+            report::line(format_args!("failed to delete the agents: {error:#}"));
+        }
         let deleted = self.cluster.kubectl(&["delete", "namespace", &self.namespace, "--wait=false"]);
         if let Err(error) = deleted {
             report::line(format_args!("{error:#}"));
@@ -213,11 +241,11 @@ impl Drop for Fixture {
     }
 }
 
-/// Set by `cargo xtask test` to describe its cluster.
+/// Environment variables with which `cargo xtask test` describes its cluster.
 const CLUSTER_CGROUP: &str = "SLIMFAAS_CLUSTER_CGROUP";
 const NO_AGENT: &str = "SLIMFAAS_NO_AGENT";
 
-/// The cgroup of all processes of the cluster. `None` after saying why no agent can run there.
+/// Returns the cgroup of all processes of the cluster, or `None` if the test is skipped because no agent can run.
 pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let cgroup = variable(CLUSTER_CGROUP);
@@ -232,20 +260,27 @@ pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
     cgroup.map(PathBuf::from)
 }
 
-/// The same as the agents' pods see it.
+/// Finds the cgroup of the pod `uid` in the tree `below`.
+pub(super) fn pod_cgroup(below: &Path, uid: &str) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(below).ok()?.flatten();
+    let mut dirs = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
+    dirs.find_map(|dir| if dir.ends_with(format!("pod{uid}")) { Some(dir) } else { pod_cgroup(&dir, uid) })
+}
+
+/// Translates the path of a cgroup on this machine to its path inside the agents' pods.
 pub(super) fn in_agents(cgroup: &Path) -> Result<String> {
     let path = Path::new("/host/cgroup").join(cgroup.strip_prefix("/sys/fs/cgroup")?);
-    Ok(path.to_str().context("a directory with an odd name")?.to_owned())
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
 pub(super) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the repository")
 }
 
-/// `path` as seen from `dir`: kustomize takes no absolute paths.
+/// Returns `path` relative to `dir`, because kustomize rejects absolute paths.
 fn pathdiff(path: &Path, dir: &Path) -> Result<String> {
     let (path, dir) = (path.canonicalize()?, dir.canonicalize()?);
     let up = dir.components().count() - 1;
     let down = path.strip_prefix("/")?;
-    Ok(Path::new(&"../".repeat(up)).join(down).to_str().context("a directory with an odd name")?.to_owned())
+    Ok(Path::new(&"../".repeat(up)).join(down).to_str().context("the path is not UTF-8")?.to_owned())
 }

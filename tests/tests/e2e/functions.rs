@@ -7,19 +7,19 @@ pub(super) struct Workload<'a> {
     pub(super) kind: &'a str,
     pub(super) name: &'a str,
     pub(super) replicas: u32,
-    /// Of the pod template. Empty: an ordinary workload.
+    /// Annotations of the pod template; empty for a workload that is not a function.
     pub(super) annotations: &'a [(&'a str, &'a str)],
     /// Seconds between two of the kubelet's readiness probes; `None`: no probe.
     pub(super) probe_period: Option<u32>,
-    /// `None`: the container declares no port.
+    /// Port that the container declares, if any.
     pub(super) port: Option<u16>,
-    /// Milliseconds until it listens.
+    /// Delay before the function listens, in milliseconds.
     pub(super) start_delay: u32,
-    /// Thousandths of a processor that the container requests; zero: no request.
+    /// CPU request of the container in millicores; zero for none.
     pub(super) cpu_request: u32,
 }
 
-/// Goes to zero after some seconds.
+/// Annotation that makes a workload a function.
 pub(super) const FUNCTION: (&str, &str) = ("SlimFaas/Function", "true");
 
 impl Default for Workload<'_> {

@@ -1,64 +1,61 @@
-//! Who gets through to what, on two nodes with an agent each; what forgers get; and what stays when agents go.
+//! Access control on two nodes with an agent each: for every kind of caller, with forged tags, and without agents.
 
-mod scene;
 mod table;
-
-use std::time::Duration;
+mod topology;
 
 use anyhow::{Context, Result, ensure};
-use scene::{PATH, Scene};
 use serde_json::{Value, json};
 use slimfaas_ebpf::contract::Key;
 use slimfaas_ebpf::identity::identity_of;
 use slimfaas_ebpf::tag::Tag;
 use slimfaas_tests::forge::{from_hex, to_hex};
 use slimfaas_tests::report;
+use topology::{PATH, Topology};
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{SALT, TAG_KEY};
 
-const SOON: Duration = Duration::from_secs(60);
-/// For one agent to be killed and started again by its kubelet, with room.
-const KNOCK_MILLIS: u64 = 6_000;
+/// Duration of continuous connection attempts, in milliseconds. Covers the restart of an agent by its kubelet.
+const CONNECTING_MILLIS: u64 = 6_000;
 
 #[test]
-fn every_caller_gets_what_it_may_with_agents_and_after_them() -> Result<()> {
-    let Some(mut scene) = Scene::set("identity")? else { return Ok(()) };
-    table::check(&mut scene, "-")?;
+fn enforces_access_with_and_without_running_agents() -> Result<()> {
+    let Some(mut topology) = Topology::deploy("identity")? else { return Ok(()) };
+    table::check(&mut topology, "-")?;
     // Every header that names the origin of a request, with the address of an authorized caller.
-    let neighbour = scene.pod("neighbour", 0)?.address;
-    table::check(&mut scene, &neighbour.to_string())?;
-    forged_tags_are_worth_nothing(&scene)?;
-    killed_agents_leave_no_gap(&mut scene)?;
-    without_agents_it_stays(&mut scene)?;
-    scene.remove_agents()?;
-    // Without the programs, the kernel reports no identities and guards no ports.
-    let address = scene.pod("private", 0)?.at(8080);
-    let caller = scene.caller("foreign", 0);
+    let neighbour = topology.pod("neighbour", 0)?.address;
+    table::check(&mut topology, &neighbour.to_string())?;
+    forged_tags_are_rejected(&topology)?;
+    killed_agents_leave_no_gap(&mut topology)?;
+    policy_outlives_agents(&mut topology)?;
+    topology.remove_agents()?;
+    // Without the eBPF programs, the kernel reports no identities and guards no ports.
+    let address = topology.pod("private", 0)?.at(8080);
+    let caller = topology.caller("foreign", 0);
     ensure!(caller.actor.send(&format!("get {address} {PATH} -"))? == "200", "still guarded");
     ensure!(
-        scene.gateway_says("/ready")?.contains("by address"),
+        topology.get_from_gateway("/ready")?.contains("by address"),
         "the gateway does not report that it identifies callers by address"
     );
     Ok(())
 }
 
 /// A pod with raw sockets forges tags with a wrong key, and replays a valid tag in another SYN.
-fn forged_tags_are_worth_nothing(scene: &Scene) -> Result<()> {
+fn forged_tags_are_rejected(topology: &Topology) -> Result<()> {
     let secret = |text: &str| -> Result<Key> {
         let bytes = from_hex(text).context("hexadecimal")?;
         Ok(Key::from_secret(bytes.as_slice().try_into()?))
     };
-    let identity = identity_of(secret(SALT)?, &scene.fixture.namespace, "Deployment", "neighbour");
+    let identity = identity_of(secret(SALT)?, &topology.fixture.namespace, "Deployment", "neighbour");
     let isn = 0x0A0B_0C0D_u32;
     let truth = to_hex(&Tag::sign(identity, isn, secret(TAG_KEY)?).encode());
     let other_key = to_hex(&Tag::sign(identity, isn, Key::from_secret([1; 16])).encode());
-    let attacker = scene.pod("foreign", 0)?;
-    let mut actor = scene.attacker(&attacker)?;
+    let attacker = topology.pod("foreign", 0)?;
+    let mut actor = topology.attacker(&attacker)?;
     let mut port = 40_000;
     for node in 0..2 {
-        let by_gateway = (scene.gateway_pod(node)?.at(5000), format!("/function/private{PATH}"));
-        let direct = (scene.pod("private", node)?.at(8080), PATH.to_owned());
+        let by_gateway = (topology.gateway_pod(node)?.at(5000), format!("/function/private{PATH}"));
+        let direct = (topology.pod("private", node)?.at(8080), PATH.to_owned());
         for (what, isn, option, expected) in [
             // Control: a valid tag is accepted.
             ("the right key", isn, truth.as_str(), ["200", "200"]),
@@ -75,22 +72,22 @@ fn forged_tags_are_worth_nothing(scene: &Scene) -> Result<()> {
         }
     }
     let named = format!("slimfaas_agent_forged_tags{{address=\"{}\"}}", attacker.address);
-    wait("an agent names the forger", SOON, || {
+    wait("an agent names the forger", TIMEOUT, || {
         let metrics =
-            scene.agents()?.iter().map(|agent| scene.ask(agent.at(3263), "/metrics")).collect::<Result<String>>();
+            topology.agents()?.iter().map(|agent| topology.ask(agent.at(3263), "/metrics")).collect::<Result<String>>();
         Ok(metrics?.contains(&named).then_some(()))
     })
 }
 
 /// Unauthorized callers connect to private pods continuously while agents are killed and restarted.
-fn killed_agents_leave_no_gap(scene: &mut Scene) -> Result<()> {
+fn killed_agents_leave_no_gap(topology: &mut Topology) -> Result<()> {
     for node in 0..2 {
-        let agent = scene.agent_of(node)?;
-        let knocking = scene.begin_knocking(KNOCK_MILLIS)?;
-        scene.kill(&agent)?;
-        scene.end_knocking(knocking)?;
-        wait("the agent is back", SOON, || {
-            let back = scene.agent_of(node)?;
+        let agent = topology.agent_of(node)?;
+        let connecting = topology.begin_connecting(CONNECTING_MILLIS)?;
+        topology.kill(&agent)?;
+        topology.end_connecting(connecting)?;
+        wait("the agent is back", TIMEOUT, || {
+            let back = topology.agent_of(node)?;
             Ok((back.restarts > agent.restarts && back.ready).then_some(()))
         })?;
     }
@@ -98,35 +95,35 @@ fn killed_agents_leave_no_gap(scene: &mut Scene) -> Result<()> {
 }
 
 /// The policy stays in force while no agent runs.
-fn without_agents_it_stays(scene: &mut Scene) -> Result<()> {
+fn policy_outlives_agents(topology: &mut Topology) -> Result<()> {
     let select = |selector: &Value| json!({"spec": {"template": {"spec": {"nodeSelector": selector}}}}).to_string();
-    let patch = |scene: &Scene, selector: Value| {
-        scene.fixture.kubectl(&["patch", "daemonset", "slimfaas-agent", "--patch", &select(&selector)]).map(drop)
+    let patch = |topology: &Topology, selector: Value| {
+        topology.fixture.kubectl(&["patch", "daemonset", "slimfaas-agent", "--patch", &select(&selector)]).map(drop)
     };
-    patch(scene, json!({"nowhere": "yes"}))?;
-    wait("no agent runs", SOON, || Ok(scene.agents()?.is_empty().then_some(())))?;
-    table::check(scene, "-")?;
+    patch(topology, json!({"nowhere": "yes"}))?;
+    wait("no agent runs", TIMEOUT, || Ok(topology.agents()?.is_empty().then_some(())))?;
+    table::check(topology, "-")?;
     // A pod that starts before its agent has no identity, and does not get that of a neighbour.
-    scene.apply_workload("late", &[], false)?;
+    topology.apply_workload("late", &[], false)?;
     let mut late = Vec::new();
     for node in 0..2 {
-        let pod = scene.pod("late", node)?;
-        late.push(scene.enter(&pod)?);
+        let pod = topology.pod("late", node)?;
+        late.push(topology.enter(&pod)?);
     }
-    let by_gateway = format!("get {} /function/private{PATH} -", scene.fixture.address);
-    let direct = format!("get {} {PATH} -", scene.pod("private", 0)?.at(8080));
+    let by_gateway = format!("get {} /function/private{PATH} -", topology.fixture.address);
+    let direct = format!("get {} {PATH} -", topology.pod("private", 0)?.at(8080));
     for actor in &mut late {
         ensure!((actor.send(&by_gateway)?, actor.send(&direct)?) == ("404".to_owned(), "ignored".to_owned()));
     }
-    let knocking = scene.begin_knocking(KNOCK_MILLIS)?;
-    patch(scene, Value::Null)?;
-    scene.end_knocking(knocking)?;
-    scene.wait_agents()?;
+    let connecting = topology.begin_connecting(CONNECTING_MILLIS)?;
+    patch(topology, Value::Null)?;
+    topology.end_connecting(connecting)?;
+    topology.wait_agents()?;
     for actor in &mut late {
-        wait("the pod that started before its agent is known", SOON, || {
+        wait("the pod that started before its agent is known", TIMEOUT, || {
             Ok((actor.send(&by_gateway)? == "200" && actor.send(&direct)? == "200").then_some(()))
         })?;
     }
-    report::line(format_args!("identity: {} callers on two nodes", scene.callers.len()));
+    report::line(format_args!("identity: {} callers on two nodes", topology.callers.len()));
     Ok(())
 }

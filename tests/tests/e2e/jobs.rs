@@ -1,4 +1,4 @@
-//! Jobs as Jobs of Kubernetes.
+//! Runs of jobs are executed as Kubernetes Jobs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,22 +7,19 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::report;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 
-/// For a pod to start and end.
-const SOON: Duration = Duration::from_secs(60);
-
-/// From its start until it has had a pod killed.
+/// Approximate time from starting kubectl until the pod is killed.
 const KUBECTL: Duration = Duration::from_millis(340);
 
-/// A suspended CronJob of the example job: its arguments are words that it says.
+/// A suspended CronJob of the example job, which prints its arguments.
 pub(super) struct Definition<'a> {
     pub(super) name: &'a str,
     /// Further annotations, each a line of YAML.
     pub(super) more: &'a str,
-    /// Milliseconds after each word.
+    /// Pause after each printed argument, in milliseconds.
     pub(super) pause: u32,
     pub(super) exit_code: u8,
     pub(super) backoff: u32,
@@ -53,9 +50,9 @@ impl Definition<'_> {
     }
 }
 
-/// Asks until the gateway knows the job.
+/// Starts a run, retrying until the gateway knows the job. Returns the run's ID.
 pub(super) fn run(fixture: &Fixture, name: &str, body: &str) -> Result<String> {
-    wait(&format!("the gateway knows the job {name}"), Duration::from_secs(20), || {
+    wait(&format!("the gateway knows the job {name}"), TIMEOUT, || {
         let answer = fixture.request("POST", &format!("/job/{name}"), body)?;
         ensure!(matches!(answer.status, 202 | 404 | 503), "{}{}", answer.head, answer.text());
         if answer.status != 202 {
@@ -73,7 +70,7 @@ pub(super) fn rows(fixture: &Fixture, name: &str) -> Result<Vec<Value>> {
 
 pub(super) fn wait_status(fixture: &Fixture, name: &str, id: &str, status: &str) -> Result<Value> {
     let mut last = Vec::new();
-    let seen = wait(&format!("{status} of {name}"), SOON, || {
+    let seen = wait(&format!("{status} of {name}"), TIMEOUT, || {
         last = rows(fixture, name)?;
         Ok(last.iter().find(|row| row["Id"] == id && row["Status"] == status).cloned())
     });
@@ -89,16 +86,15 @@ fn logs(fixture: &Fixture, name: &str, id: &str) -> Result<String> {
 }
 
 #[test]
-fn runs_are_jobs_from_their_start_to_their_end() -> Result<()> {
+fn runs_succeed_fail_and_expire_as_jobs() -> Result<()> {
     let Some(fixture) = Fixture::install("jobs", &Install::default())? else { return Ok(()) };
     let whitelist =
         "    SlimFaas/JobImagesWhitelist: slimfaas-examp*:d*\n    SlimFaas/JobEnvironmentsWhitelist: GREETING\n";
-    fixture.apply(&Definition { more: whitelist, pause: 500, ttl: 5, ..Definition::default() }.yaml())?;
+    fixture.apply(&Definition { more: whitelist, pause: 4000, ttl: 20, ..Definition::default() }.yaml())?;
     fixture.apply(&Definition { name: "flaky", exit_code: 3, backoff: 1, ..Definition::default() }.yaml())?;
     fixture.apply(&Definition { name: "long", pause: 100_000, ..Definition::default() }.yaml())?;
 
-    // A good one, with the arguments, variables and labels that it should have.
-    let began = Instant::now();
+    // A successful run has the requested arguments, variables and labels.
     let body = json!({
         "Args": ["one", "two"], "Image": "slimfaas-example:dev",
         "Environments": [{"Name": "GREETING", "Value": "hello"}],
@@ -118,21 +114,23 @@ fn runs_are_jobs_from_their_start_to_their_end() -> Result<()> {
     let row = wait_status(&fixture, "report", &good, "Succeeded")?;
     assert_eq!(row["Name"], job["metadata"]["name"]);
     assert_eq!(logs(&fixture, "report", &good)?, "one\ntwo\n");
-    report::line(format_args!("a run of a second, from its POST to Succeeded: {:?}", began.elapsed()));
 
-    // One that fails, and is tried again.
+    // A failing run is retried.
     let failing = run(&fixture, "flaky", "{}")?;
     let row = wait_status(&fixture, "flaky", &failing, "Failed")?;
     ensure!(row["Reason"].as_str().is_some_and(|reason| reason.contains("BackoffLimitExceeded")), "{row}");
     let pods = fixture.list("pods", &format!("slimfaas-job-element-id={failing}"))?;
-    assert_eq!(pods.len(), 2, "a try and another");
+    assert_eq!(pods.len(), 2, "one attempt and one retry");
 
-    // One that is deleted while it runs.
+    // A run is deleted while it is running.
     let deleted = run(&fixture, "long", "{}")?;
     wait_status(&fixture, "long", &deleted, "Running")?;
     assert_eq!(fixture.request("DELETE", &format!("/job/long/{deleted}"), "")?.status, 200);
-    wait("its Job is gone", SOON, || Ok(object(&fixture, &deleted)?.is_none().then_some(())))?;
-    ensure!(fixture.list("pods", &format!("slimfaas-job-element-id={deleted}"))?.is_empty(), "its pod goes first");
+    wait("its Job is gone", TIMEOUT, || Ok(object(&fixture, &deleted)?.is_none().then_some(())))?;
+    ensure!(
+        fixture.list("pods", &format!("slimfaas-job-element-id={deleted}"))?.is_empty(),
+        "the pod must be deleted before its Job"
+    );
 
     // An image that is not on the list.
     let refused = fixture.request("POST", "/job/report", r#"{"Image": "evil/image:dev"}"#)?;
@@ -140,25 +138,25 @@ fn runs_are_jobs_from_their_start_to_their_end() -> Result<()> {
     ensure!(refused.text().contains("ImagesWhitelist"), "{}", refused.text());
     assert_eq!(fixture.request("POST", "/job/nothing", "{}")?.status, 404);
 
-    // The good one's time is over.
-    wait("it is forgotten", SOON, || {
+    // The TTL of the successful run expires.
+    wait("the run is deleted", TIMEOUT, || {
         Ok((rows(&fixture, "report")?.is_empty() && object(&fixture, &good)?.is_none()).then_some(()))
     })
 }
 
 #[test]
-fn a_job_that_is_created_late_starts_nothing_and_the_suspension_of_others_is_theirs() -> Result<()> {
+fn late_and_externally_suspended_jobs_do_not_start() -> Result<()> {
     let Some(fixture) = Fixture::install("jobs-late", &Install::default())? else { return Ok(()) };
     fixture.apply(&Definition::default().yaml())?;
     fixture.apply(&Definition { name: "queued", suspend: true, ..Definition::default() }.yaml())?;
 
-    // Their requests to create them are carried out again when they are gone.
+    // Simulates a create request that reaches the API server after its run was deleted.
     let again = |annotations: Value| -> Result<String> {
         let id = run(&fixture, "report", "{}")?;
         wait_status(&fixture, "report", &id, "Succeeded")?;
         let job = object(&fixture, &id)?.context("its Job")?;
         assert_eq!(fixture.request("DELETE", &format!("/job/report/{id}"), "")?.status, 200);
-        wait("it is gone", SOON, || {
+        wait("the run is deleted", TIMEOUT, || {
             let is_forgotten = rows(&fixture, "report")?.iter().all(|row| row["Id"] != id);
             Ok((is_forgotten && object(&fixture, &id)?.is_none()).then_some(()))
         })?;
@@ -172,19 +170,19 @@ fn a_job_that_is_created_late_starts_nothing_and_the_suspension_of_others_is_the
         Ok(id)
     };
     let late = again(json!({"SlimFaas/Held": "true"}))?;
-    wait("the late one is gone", SOON, || Ok(object(&fixture, &late)?.is_none().then_some(())))?;
-    ensure!(rows(&fixture, "report")?.is_empty(), "it was taken for a run");
+    wait("the late Job is deleted", TIMEOUT, || Ok(object(&fixture, &late)?.is_none().then_some(())))?;
+    ensure!(rows(&fixture, "report")?.is_empty(), "the late Job was adopted as a run");
     // Without the annotation it is a run of a gateway that lost its volume, suspended by another client.
     let lost = again(json!({}))?;
     wait_status(&fixture, "report", &lost, "Pending")?;
 
     let queued = run(&fixture, "queued", "{}")?;
-    let let_go = wait("the gateway lets it go", SOON, || {
+    let released = wait("the gateway releases the Job", TIMEOUT, || {
         let job = object(&fixture, &queued)?;
         Ok(job.filter(|job| job["metadata"]["annotations"]["SlimFaas/Held"].is_null()))
     })?;
-    assert_eq!(let_go["spec"]["suspend"], json!(true));
-    let name = let_go["metadata"]["name"].as_str().context("its name")?;
+    assert_eq!(released["spec"]["suspend"], json!(true));
+    let name = released["metadata"]["name"].as_str().context("its name")?;
     fixture.kubectl(&["patch", "job", name, "--patch", r#"{"spec": {"suspend": false}}"#])?;
     wait_status(&fixture, "queued", &queued, "Succeeded")?;
     for id in [late, lost] {
@@ -195,11 +193,12 @@ fn a_job_that_is_created_late_starts_nothing_and_the_suspension_of_others_is_the
 }
 
 #[test]
-fn no_more_jobs_at_once_than_may() -> Result<()> {
+fn runs_respect_the_concurrency_limit() -> Result<()> {
     let Some(fixture) = Fixture::install("jobs-parallel", &Install::default())? else { return Ok(()) };
-    let parallel = "    SlimFaas/NumberParallelJob: \"3\"\n";
-    fixture
-        .apply(&Definition { name: "many", more: parallel, pause: 1000, ttl: 600, ..Definition::default() }.yaml())?;
+    let concurrency = "    SlimFaas/NumberParallelJob: \"3\"\n";
+    fixture.apply(
+        &Definition { name: "many", more: concurrency, pause: 1000, ttl: 600, ..Definition::default() }.yaml(),
+    )?;
     let began = Instant::now();
     let ids: BTreeSet<String> = (0..20).map(|_| run(&fixture, "many", "{}")).collect::<Result<_>>()?;
     assert_eq!(ids.len(), 20);
@@ -217,7 +216,7 @@ fn no_more_jobs_at_once_than_may() -> Result<()> {
     })?;
     report::line(format_args!("20 runs of a second, 3 at once: {:?}, at most {most} at once", began.elapsed()));
     assert_eq!(most, 3);
-    wait("all are shown so", SOON, || {
+    wait("the gateway lists all runs as succeeded", TIMEOUT, || {
         Ok(rows(&fixture, "many")?.iter().all(|row| row["Status"] == "Succeeded").then_some(()))
     })
 }
@@ -236,7 +235,7 @@ fn a_configured_job_waits_for_the_function_that_it_depends_on() -> Result<()> {
     fixture.apply(&Workload { annotations: &[FUNCTION], ..Workload::default() }.yaml())?;
     fixture.wait_known("fibonacci")?;
     assert_eq!(fixture.replicas("deployment", "fibonacci")?, 0);
-    // The image's own program is the example function, which shows its usage and ends.
+    // The image's entrypoint is the example function, which prints its usage and exits.
     let body = r#"{"Args": ["--help"], "Resources": {"Requests": {"cpu": "20"}}}"#;
     let id = run(&fixture, "nightly", body)?;
     wait_status(&fixture, "nightly", &id, "Succeeded")?;
@@ -251,7 +250,7 @@ fn a_configured_job_waits_for_the_function_that_it_depends_on() -> Result<()> {
     Ok(())
 }
 
-/// Which gateway leads the store.
+/// Returns the name of the pod that leads the store.
 fn leader(fixture: &Fixture) -> Result<String> {
     for pod in fixture.list("pods", "app.kubernetes.io/name=slimfaas")? {
         let (name, ip) = (pod["metadata"]["name"].as_str(), pod["status"]["podIP"].as_str());
@@ -261,34 +260,35 @@ fn leader(fixture: &Fixture) -> Result<String> {
             return Ok(name.to_owned());
         }
     }
-    anyhow::bail!("no node leads")
+    anyhow::bail!("no gateway is the leader")
 }
 
 #[test]
-fn a_schedule_fires_once_though_the_leader_is_killed_at_that_second() -> Result<()> {
+fn a_schedule_fires_once_despite_leader_crash() -> Result<()> {
     let Some(fixture) = Fixture::install("jobs-schedule", &Install { replicas: 3, ..Install::default() })? else {
         return Ok(());
     };
+    // Both schedules must be stored within the same minute.
+    let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    wait("a leader, and 20 s left in the minute", TIMEOUT, || {
+        leader(&fixture)?;
+        Ok((now().as_secs() % 60 < 40).then_some(()))
+    })?;
     let schedules = "    SlimFaas/Schedules: '[{\"Schedule\": \"* * * * *\", \"TimeZone\": \"Europe/Paris\", \"Args\": [\"configured\"]}]'\n";
     let more = format!("    SlimFaas/NumberParallelJob: \"4\"\n{schedules}");
     fixture.apply(&Definition { name: "ticker", more: &more, ttl: 600, ..Definition::default() }.yaml())?;
     let asked = json!({"Schedule": "* * * * *", "Args": ["asked"]}).to_string();
-    wait("the schedule is stored", SOON, || {
+    wait("the schedule is stored", TIMEOUT, || {
         Ok((fixture.request("POST", "/job-schedules/ticker", &asked)?.status == 201).then_some(()))
     })?;
-    // Both are known a while before they fire.
-    let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    if now().as_secs() % 60 > 45 {
-        std::thread::sleep(Duration::from_secs(20));
-    }
     let minute = now().as_secs() / 60 + 1;
-    let leader = leader(&fixture)?;
+    let leader = wait("a leader", TIMEOUT, || leader(&fixture).map(Some))?;
     let at = Duration::from_secs(minute * 60);
-    // kubectl takes about so long, so that the process is killed with the minute's first moments.
+    // Starts kubectl early, so that the leader is killed as the minute begins.
     std::thread::sleep(at.saturating_sub(now() + KUBECTL));
     fixture.kubectl(&["delete", "pod", &leader, "--grace-period=0", "--force"])?;
     let killed = now().as_millis().abs_diff(at.as_millis());
-    // Until the second minute's have come too: whatever would fire twice has done so by then.
+    // Any duplicate has fired by the time that the second minute's runs exist.
     let firings = || -> Result<Vec<String>> {
         let jobs = fixture.list("jobs", "slimfaas-job-name=ticker")?;
         let args =

@@ -1,17 +1,13 @@
-//! `deploy/examples/kafka.yaml` as it is, but for the broker's image: the same broker, from this machine's directories.
-
-use std::time::Duration;
+//! Runs `deploy/examples/kafka.yaml` unchanged, except that the broker comes from this machine instead of its image.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::tools;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install, repository};
 
-const SOON: Duration = Duration::from_secs(120);
-
-/// Prepares the broker's files and becomes the broker. The image of the example does the same.
+/// Script that formats the broker's storage and starts the broker, as the example's image does.
 const BROKER: &str = r#"
 cat > /tmp/server.properties <<END
 process.roles=$KAFKA_PROCESS_ROLES
@@ -39,20 +35,20 @@ fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
     fixture.apply(&example)?;
     fixture.apply(&connector)?;
     fixture.kubectl(&["patch", "deployment", "kafka", "--patch", &broker()?.to_string()])?;
-    wait("the broker is ready", SOON, || Ok(is_ready(&fixture, "kafka")?.then_some(())))?;
-    fixture.wait_replicas("deployment", "checkout", 0, SOON)?;
+    wait("the broker is ready", TIMEOUT, || Ok(is_ready(&fixture, "kafka")?.then_some(())))?;
+    fixture.wait_replicas("deployment", "checkout", 0, TIMEOUT)?;
     let produce = format!(
         "echo '{{\"order\": 7}}' | '{}' org.apache.kafka.tools.ConsoleProducer --bootstrap-server kafka:9092 --topic orders",
         tools::find("kafka")?.display()
     );
-    wait("a record is stored", SOON, || {
+    wait("a record is stored", TIMEOUT, || {
         fixture.kubectl(&["exec", "deployment/kafka", "--", "/bin/sh", "-c", &produce]).map(Some)
     })?;
-    let outcome = wait("the function got the record, and its own event", SOON, || {
-        let said = fixture.kubectl(&["logs", "deployment/checkout"]).unwrap_or_default();
+    let outcome = wait("the function got the record, and its own event", TIMEOUT, || {
+        let logs = fixture.kubectl(&["logs", "deployment/checkout"]).unwrap_or_default();
         let metrics = fixture.call("/metrics")?.text();
         let delivered = r#"slimfaas_event_deliveries_total{event="com.example.paid",outcome="delivered"}"#;
-        Ok(metrics.lines().any(|line| line.starts_with(delivered) && !line.ends_with(" 0")).then_some(said))
+        Ok(metrics.lines().any(|line| line.starts_with(delivered) && !line.ends_with(" 0")).then_some(logs))
     });
     outcome.map(drop).with_context(|| {
         fixture.kubectl(&["logs", "deployment/slimfaas-kafka", "--tail=20"]).unwrap_or_default()
@@ -64,10 +60,10 @@ fn is_ready(fixture: &Fixture, name: &str) -> Result<bool> {
     Ok(fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64().is_some_and(|ready| ready > 0))
 }
 
-/// What the broker's Deployment needs to run without its image.
+/// Returns the patch with which the broker's Deployment runs without its image.
 fn broker() -> Result<Value> {
-    let program = tools::find("kafka")?;
-    let tools = program.parent().and_then(|bin| bin.parent()).context("it is in a directory")?.display().to_string();
+    let binary = tools::find("kafka")?;
+    let tools = binary.parent().and_then(|bin| bin.parent()).context("it is in a directory")?.display().to_string();
     let dirs = ["/usr", "/bin", "/lib", "/lib64", "/etc", &tools];
     let each = |make: fn(usize, &str) -> Value| -> Vec<Value> {
         dirs.iter().enumerate().map(|(at, dir)| make(at, dir)).collect()
@@ -76,7 +72,7 @@ fn broker() -> Result<Value> {
     let mounts = each(|at, dir| json!({"name": format!("v{at}"), "mountPath": dir, "readOnly": true}));
     let container = json!({
         "name": "kafka", "image": "slimfaas-example:dev", "imagePullPolicy": "Never",
-        "command": ["/bin/sh", "-euc", BROKER, program.display().to_string()],
+        "command": ["/bin/sh", "-euc", BROKER, binary.display().to_string()],
         "volumeMounts": mounts,
     });
     Ok(json!({"spec": {"template": {"spec": {"containers": [container], "volumes": volumes}}}}))

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use slimfaas_tests::http1::{Answer, Connection};
 
-/// Clients, each with one connection.
-const CLIENTS: u32 = 20;
+/// Number of clients, each with one connection.
+pub(super) const CLIENTS: u32 = 20;
 
 /// A load that goes on until it is stopped.
 pub(super) struct Load {
@@ -21,7 +21,7 @@ pub(super) struct Load {
     failures: Mutex<Vec<String>>,
 }
 
-/// What became of it.
+/// Totals of a finished load.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) requests: u64,
@@ -62,7 +62,7 @@ impl Load {
         let mut kept = None;
         while !self.over.load(Ordering::SeqCst) {
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
-            // What a slow answer delayed is not made up for: this is a client, not a benchmark.
+            // Requests that a slow response delayed are skipped, not sent in a burst.
             next = (next + period).max(Instant::now());
             let sent = Instant::now();
             let answer = self.request(&mut kept, requests);

@@ -1,8 +1,7 @@
-//! The API server takes every manifest of `deploy/`: as a dry run, except for one installation by Helm.
+//! The API server accepts every manifest of `deploy/` in a dry run, and Helm installs and upgrades a release.
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -11,12 +10,12 @@ use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 
-use super::cluster::{Cluster, wait};
+use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
-/// Kinds of the Prometheus operator, which this cluster does not have.
+/// API group of the Prometheus operator, which this cluster does not have.
 const FOREIGN: &str = "monitoring.coreos.com/";
 
-/// Values of the chart, beside none.
+/// Sets of chart values to validate.
 const VALUES: &[&[&str]] = &[
     &[],
     &["replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%"],
@@ -29,7 +28,7 @@ const VALUES: &[&[&str]] = &[
     ],
 ];
 
-/// Two namespaces, for what the manifests call `default` and `functions`; removed when dropped.
+/// Two namespaces that replace `default` and `functions` of the manifests. Dropping deletes them.
 struct Namespaces {
     cluster: Cluster,
     own: String,
@@ -37,9 +36,9 @@ struct Namespaces {
 }
 
 impl Namespaces {
-    /// `None` after saying why the test cannot run.
+    /// Creates the namespaces. Returns `None` if the test is skipped.
     fn create(test: &str) -> Result<Option<(Self, Renderer)>> {
-        let Some(cluster) = Cluster::for_test(test) else { return Ok(None) };
+        let Some(cluster) = Cluster::for_test(test, ClusterAccess::Shared) else { return Ok(None) };
         let renderer = match Renderer::find() {
             Ok(renderer) => renderer,
             Err(error) => {
@@ -52,14 +51,18 @@ impl Namespaces {
         for name in [&namespaces.own, &namespaces.functions] {
             namespaces.cluster.kubectl(&["create", "namespace", name])?;
         }
+        // Pods are rejected until a controller has created the ServiceAccount.
+        wait("the default ServiceAccount", TIMEOUT, || {
+            namespaces.cluster.get(&namespaces.own, "serviceaccount", "default").map(Some)
+        })?;
         Ok(Some((namespaces, renderer)))
     }
 
-    /// The same objects, here.
+    /// Moves the objects into these namespaces and returns them as a List.
     fn moved(&self, mut objects: Vec<Value>) -> Value {
         for object in &mut objects {
             self.rename(&mut object["metadata"]["namespace"]);
-            // Indexing would add what is not there.
+            // Indexing would insert a missing field.
             let subjects = object.get_mut("subjects").and_then(Value::as_array_mut);
             for subject in subjects.into_iter().flatten() {
                 self.rename(&mut subject["namespace"]);
@@ -76,14 +79,14 @@ impl Namespaces {
         }
     }
 
-    fn try_out(&self, name: &str, yaml: &str) -> Result<()> {
+    fn dry_run(&self, name: &str, yaml: &str) -> Result<()> {
         let scratch = Scratch::new("dry-run")?;
         let file = scratch.path().join("objects.json");
         let mut objects = objects(yaml)?;
         objects.retain(|object| !object["apiVersion"].as_str().is_some_and(|version| version.starts_with(FOREIGN)));
         let list = self.moved(objects);
         fs::write(&file, list.to_string())?;
-        let file = file.to_str().context("a directory with an odd name")?;
+        let file = file.to_str().context("the path is not UTF-8")?;
         let taken = self.cluster.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename", file]);
         let taken = taken.with_context(|| name.to_owned())?;
         let count = taken.lines().filter(|line| line.ends_with("serverside-applied (server dry run)")).count();
@@ -102,7 +105,7 @@ impl Drop for Namespaces {
 }
 
 #[test]
-fn the_api_server_takes_every_kustomization() -> Result<()> {
+fn the_api_server_accepts_every_kustomization() -> Result<()> {
     let Some((namespaces, renderer)) = Namespaces::create("kustomizations")? else { return Ok(()) };
     let mut dirs: Vec<PathBuf> = Vec::new();
     for overlays in ["kustomize/overlays", "examples/overlays"] {
@@ -112,16 +115,16 @@ fn the_api_server_takes_every_kustomization() -> Result<()> {
     dirs.extend([deploy().join("kustomize/base"), deploy().join("examples/base")]);
     assert!(dirs.len() >= 12, "{dirs:?}");
     for dir in dirs {
-        namespaces.try_out(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
+        namespaces.dry_run(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
     }
     Ok(())
 }
 
 #[test]
-fn the_api_server_takes_the_chart() -> Result<()> {
+fn the_api_server_accepts_the_chart() -> Result<()> {
     let Some((namespaces, renderer)) = Namespaces::create("chart")? else { return Ok(()) };
     for values in VALUES {
-        namespaces.try_out(&format!("the chart with {values:?}"), &renderer.chart("default", values)?)?;
+        namespaces.dry_run(&format!("the chart with {values:?}"), &renderer.chart("default", values)?)?;
     }
     Ok(())
 }
@@ -140,9 +143,9 @@ fn the_gateways_pod_is_allowed_where_pods_are_restricted() -> Result<()> {
     pod["metadata"]["namespace"] = json!("default");
     // A dry run finds no account that another dry run made.
     pod["spec"]["serviceAccountName"] = json!("default");
-    namespaces.try_out("the gateway's pod", &pod.to_string())?;
+    namespaces.dry_run("the gateway's pod", &pod.to_string())?;
     pod["spec"]["containers"][0]["securityContext"]["capabilities"] = json!({});
-    let refused = namespaces.try_out("with capabilities", &pod.to_string()).err().context("taken")?;
+    let refused = namespaces.dry_run("with capabilities", &pod.to_string()).err().context("the pod was accepted")?;
     ensure!(format!("{refused:#}").contains("violates PodSecurity"), "{refused:#}");
     Ok(())
 }
@@ -152,16 +155,16 @@ fn a_release_starts_and_its_upgrades_keep_the_peer_key() -> Result<()> {
     let Some((namespaces, renderer)) = Namespaces::create("release")? else { return Ok(()) };
     let own = &namespaces.own;
     let key = || {
-        let secret = namespaces.cluster.json(&["--namespace", own, "get", "secret", "slimfaas-peer"])?;
+        let secret = namespaces.cluster.get(own, "secret", "slimfaas-peer")?;
         secret["data"]["key"].as_str().map(str::to_owned).context("the Secret has no key")
     };
     let images = "image.tag=dev,image.pullPolicy=Never";
     renderer.install(own, &[images])?;
-    let first = wait("the gateway makes the key", Duration::from_secs(60), || key().map(Some))?;
+    let first = wait("the gateway creates the key", TIMEOUT, || key().map(Some))?;
     renderer.install(own, &[images, "replicas=2"])?;
     assert_eq!(key()?, first);
-    wait("two gateways of the release are ready", Duration::from_secs(60), || {
-        let set = namespaces.cluster.json(&["--namespace", own, "get", "statefulset", "slimfaas"])?;
+    wait("two gateways of the release are ready", TIMEOUT, || {
+        let set = namespaces.cluster.get(own, "statefulset", "slimfaas")?;
         Ok((set["status"]["readyReplicas"] == 2).then_some(()))
     })
 }

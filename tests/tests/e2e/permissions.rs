@@ -1,37 +1,26 @@
-//! The gateway may do what it does, and nothing else: its Role against what the API server saw of it.
+//! The gateway's Role grants exactly the permissions that the API server's audit log shows in use.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 use slimfaas_tests::require::skip_or_fail;
 
-use super::cluster::wait;
+use super::cluster::{AUDIT_LOG, TIMEOUT, audit_log, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 
-/// The API server's audit log, one JSON object a line.
-const AUDIT_LOG: &str = "SLIMFAAS_AUDIT_LOG";
-const SOON: Duration = Duration::from_secs(40);
-
-/// The file, if the cluster is one of `cargo xtask cluster`.
-pub(super) fn audit_log() -> Option<OsString> {
-    std::env::var_os(AUDIT_LOG).filter(|path| !path.is_empty())
-}
-
-/// API group, resource with its subresource, verb.
+/// A set of permissions, each an API group, a resource with its subresource, and a verb.
 type Permissions = BTreeSet<(String, String, String)>;
 
 #[test]
 fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
-    let Some(fixture) = Fixture::install("rights", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("permissions", &Install::default())? else { return Ok(()) };
     let Some(log) = audit_log() else {
-        skip_or_fail("e2e", "rights", format_args!("{AUDIT_LOG} is not set"));
+        skip_or_fail("e2e", "permissions", format_args!("{AUDIT_LOG} is not set"));
         return Ok(());
     };
-    // Everything that a gateway ever does.
+    // Exercises every API request that a gateway makes.
     let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "2");
     let workloads = [("Deployment", "fibonacci"), ("StatefulSet", "ledger")];
     for (kind, name) in workloads {
@@ -42,18 +31,18 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
     for _ in 0..2 {
         for (kind, name) in workloads {
             assert_eq!(fixture.call(&format!("/function/{name}/hello/x"))?.status, 200);
-            fixture.wait_replicas(kind, name, 0, SOON)?;
+            fixture.wait_replicas(kind, name, 0, TIMEOUT)?;
         }
     }
-    // A job, from its definition to its end: asked for, shown, read, forgotten.
-    let job = super::jobs::Definition { ttl: 1, ..super::jobs::Definition::default() };
+    // A run is created, listed, read and deleted.
+    let job = super::jobs::Definition { ttl: 10, ..super::jobs::Definition::default() };
     fixture.apply(&job.yaml())?;
     let id = super::jobs::run(&fixture, "report", "{}")?;
     super::jobs::wait_status(&fixture, "report", &id, "Succeeded")?;
     assert_eq!(fixture.call(&format!("/job/report/{id}/logs"))?.text(), "done\n");
-    wait("the run is forgotten", SOON, || Ok(super::jobs::rows(&fixture, "report")?.is_empty().then_some(())))?;
+    wait("the run is forgotten", TIMEOUT, || Ok(super::jobs::rows(&fixture, "report")?.is_empty().then_some(())))?;
     let granted = granted(&fixture.get("role", "slimfaas")?)?;
-    let (used, refused) = wait("every right is used", SOON, || {
+    let (used, refused) = wait("every permission is used", TIMEOUT, || {
         let (used, refused) = used(&fixture, &std::fs::read_to_string(&log)?)?;
         Ok((used.is_superset(&granted)).then_some((used, refused)))
     })
@@ -80,7 +69,7 @@ fn granted(role: &Value) -> Result<Permissions> {
     Ok(permissions)
 }
 
-/// What the gateway's service account asked for, and what of it was forbidden.
+/// Returns the permissions that the gateway's service account used, and those that it was denied.
 fn used(fixture: &Fixture, log: &str) -> Result<(Permissions, Permissions)> {
     let user = format!("system:serviceaccount:{}:slimfaas", fixture.namespace);
     let (mut used, mut refused) = (Permissions::new(), Permissions::new());
@@ -96,11 +85,11 @@ fn used(fixture: &Fixture, log: &str) -> Result<(Permissions, Permissions)> {
             Some(subresource) => format!("{}/{subresource}", text(&object["resource"])),
             None => text(&object["resource"]),
         };
-        let right = (text(&object["apiGroup"]), resource, text(&event["verb"]));
+        let permission = (text(&object["apiGroup"]), resource, text(&event["verb"]));
         if event["responseStatus"]["code"] == 403 {
-            refused.insert(right.clone());
+            refused.insert(permission.clone());
         }
-        used.insert(right);
+        used.insert(permission);
     }
     Ok((used, refused))
 }

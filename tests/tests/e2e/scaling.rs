@@ -1,4 +1,4 @@
-//! From one replica to many and back, on a cluster: no request fails, and an autoscaler's number stays.
+//! Scaling between one and many replicas fails no request, and leaves an autoscaler's replica count alone.
 
 use std::time::Duration;
 
@@ -6,15 +6,14 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::report;
 
-use super::cluster::wait;
+use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install};
 use super::functions::{FUNCTION, Workload};
 use super::load::Load;
 
-/// How often replicas go from 5 to 1: each time, four pods end under load.
+/// Environment variable with the number of scale-downs from 5 replicas to 1 under load.
 const ROUNDS: &str = "SLIMFAAS_SCALING_ROUNDS";
 const PER_SECOND: u32 = 100;
-const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
@@ -42,8 +41,10 @@ fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
 }
 
 fn check_demand(fixture: &Fixture) -> Result<()> {
-    wait("two replicas", SOON, || Ok((fixture.status("fibonacci")?["NumberReady"].as_u64() >= Some(2)).then_some(())))?;
-    // Without metrics it changes nothing itself, so what changes is the gateway's doing.
+    wait("two replicas", TIMEOUT, || {
+        Ok((fixture.status("fibonacci")?["NumberReady"].as_u64() >= Some(2)).then_some(()))
+    })?;
+    // The autoscaler has no metrics and changes nothing, so any change comes from the gateway.
     let autoscaler = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "fibonacci"},
         "spec": {
@@ -53,12 +54,12 @@ fn check_demand(fixture: &Fixture) -> Result<()> {
         },
     });
     fixture.apply(&autoscaler.to_string())?;
-    wait("the gateway sees the autoscaler", SOON, || {
+    wait("the gateway sees the autoscaler", TIMEOUT, || {
         let status = fixture.status("fibonacci")?;
         Ok((status["ScaledBy"] == "the HorizontalPodAutoscaler fibonacci").then_some(()))
     })?;
     fixture.kubectl(&["scale", "deployment/fibonacci", "--replicas=1"])?;
-    fixture.wait_replicas("deployment", "fibonacci", 1, SOON)?;
+    fixture.wait_replicas("deployment", "fibonacci", 1, TIMEOUT)?;
     std::thread::sleep(Duration::from_secs(5));
     let status = fixture.status("fibonacci")?;
     ensure!(status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1), "{status}");
@@ -69,7 +70,7 @@ fn check_demand(fixture: &Fixture) -> Result<()> {
 fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
     let Some(fixture) = Fixture::install("steps", &Install::default())? else { return Ok(()) };
     let rounds = std::env::var(ROUNDS).map_or(Ok(4), |rounds| rounds.parse()).context(ROUNDS)?;
-    // Its metric is what the other function follows.
+    // The other function scales on this function's metric.
     let dial = [FUNCTION, ("SlimFaas/ReplicasMin", "1")];
     fixture.apply(&Workload { name: "dial", replicas: 1, annotations: &dial, ..Workload::default() }.yaml())?;
     fixture.wait_known("dial")?;
@@ -114,7 +115,7 @@ fn step(fixture: &Fixture, replicas: u32) -> Result<()> {
 }
 
 fn ready(fixture: &Fixture, name: &str, replicas: u32) -> Result<()> {
-    wait(&format!("{replicas} replicas of {name}"), SOON, || {
+    wait(&format!("{replicas} replicas of {name}"), TIMEOUT, || {
         Ok((fixture.status(name)?["NumberReady"] == replicas).then_some(()))
     })
 }

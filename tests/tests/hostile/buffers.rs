@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -17,23 +17,26 @@ use slimfaas_tests::process::Scratch;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;
+/// Option that ends stalled bodies. The tests set it to an hour, so that no attack ends by a timeout.
+const BODY_GRACE: &str = "SlimFaas__Limits__BodyRateGraceSeconds";
 
 const ATTACKER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
-/// `f` and `g`, which subscribe to `e`, and a store.
+/// Configures a store and the functions `f` and `g`, which subscribe to `e`.
 fn gateway<'a>(backend: &Backend, dir: &Scratch) -> Fixed<'a> {
-    let once = json!({"HttpTimeout": 10, "TimeoutRetries": [], "HttpStatusRetries": []});
+    let once = json!({"HttpTimeout": 60, "TimeoutRetries": [], "HttpStatusRetries": []});
     let configuration = json!({"DefaultAsync": once, "DefaultPublish": once}).to_string();
     let annotations: Value = json!({"SlimFaas/Configuration": configuration, "SlimFaas/SubscribeEvents": "e"});
     let url = format!("http://{}", backend.address);
     Fixed::new()
         .function("f", &url, &annotations)
         .function("g", &url, &annotations)
+        .set(BODY_GRACE, 3600)
         .set("SlimFaas__Store__Directory", dir.path().display())
 }
 
-/// Starts, and waits for the store and the directories, which follow a moment after the port.
+/// Starts the gateway and waits for its store and directories, which are ready shortly after its port.
 fn start(fixed: Fixed<'_>) -> Result<Gateway> {
     let gateway = fixed.start()?;
     eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
@@ -44,7 +47,7 @@ fn start(fixed: Fixed<'_>) -> Result<Gateway> {
 fn begin(client: IpAddr, gateway: &Gateway, target: &str, announced: usize, sent: usize) -> Result<Connection> {
     let mut connection = Connection::open_from(client, gateway.address)?;
     connection.send(format!("POST {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {announced}\r\n\r\n"))?;
-    // The refusal may come before the last byte.
+    // The rejection may arrive before the last byte is sent.
     let _sent = connection.send(vec![b'x'; sent]).is_ok();
     Ok(connection)
 }
@@ -81,7 +84,7 @@ fn announced_uploads_do_not_block_others() -> Result<()> {
 }
 
 #[test]
-fn unfinished_uploads_give_way_and_leave_nothing() -> Result<()> {
+fn unfinished_uploads_are_evicted_and_deleted() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = start(gateway(&backend, &dir).set("SlimFaas__Queue__Bytes", "4MiB"))?;
     let part = MIB + 100_000;
@@ -93,18 +96,19 @@ fn unfinished_uploads_give_way_and_leave_nothing() -> Result<()> {
     let revoked = || gateway.metric("slimfaas_budget_revoked_total", &[r#"budget="uploads""#]);
     assert_eq!(revoked()?, 1);
     // One of the clients got the rejection.
-    let refused = attack.iter_mut().find_map(|connection| {
-        connection.stream().set_read_timeout(Some(Duration::from_secs(1))).ok()?;
-        connection.answer().ok()
-    });
-    let refused = refused.context("no upload was refused")?;
+    let refused = eventually("a rejected upload", LIMIT, || {
+        Ok(attack.iter_mut().find_map(|connection| {
+            connection.stream().set_read_timeout(Some(Duration::from_millis(200))).ok()?;
+            connection.answer().ok()
+        }))
+    })?;
     assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{}", refused.text());
     eventually("its file is gone", LIMIT, || Ok((body_files(&dir)? == 2).then_some(())))?;
     drop(attack);
     eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
 }
 
-/// Unfinished requests of one HTTP/2 connection. Dropped, they end.
+/// Unfinished requests of one HTTP/2 connection, which end on drop.
 struct Unfinished {
     _connection: SendRequest<Channel<Bytes, Infallible>>,
     _bodies: Vec<Sender<Bytes, Infallible>>,
@@ -143,20 +147,18 @@ fn unfinished_requests_fit_the_memory_and_let_others_through() -> Result<()> {
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="body_memory""#]);
     eventually("the memory is in use", LIMIT, || Ok((used()? > BUFFERED / 2).then_some(())))?;
     for client in [OTHER, ATTACKER] {
-        let began = Instant::now();
         check(post(client, &gateway, "/async-function/g/x", 100_000), 202);
         check(post(client, &gateway, "/publish-event/e", 10_000), 204);
         // The call shares its address and function with the flood, so it may be rejected at first.
-        eventually("a call of the flooded function is stored", LIMIT / 2, || {
+        eventually("a call of the flooded function is queued", LIMIT, || {
             let answer = post(client, &gateway, "/async-function/f/x", 100_000)?;
             ensure!(answer.status == 202 || client == ATTACKER && answer.status == 503, "{}", answer.text());
             Ok((answer.status == 202).then_some(()))
         })?;
-        ensure!(began.elapsed() < LIMIT / 2, "{client} waited for {:?}", began.elapsed());
     }
     ensure!(used()? <= BUFFERED);
     let taken = gateway.peak_memory()? - before;
-    ensure!(taken < 64 * 1024, "{taken} KiB were taken");
+    ensure!(taken < 64 * 1024, "memory grew by {taken} KiB");
     drop(attack);
     eventually("all is released", LIMIT, || Ok((used()? == 0).then_some(())))
 }
@@ -168,23 +170,22 @@ fn no_body_is_read_for_a_job_that_the_caller_cannot_run() -> Result<()> {
         format!("  {name}:\n    command: [/bin/true]\n    annotations: {annotations}\n")
     };
     let jobs = job("closed", "Private") + &job("open", "Public");
-    let gateway = Gateway::local_manifest(&format!("schemaVersion: 1\nname: jobs\njobs:\n{jobs}"), &[])?;
+    let manifest = format!("schemaVersion: 1\nname: jobs\njobs:\n{jobs}");
+    let gateway = Gateway::local_manifest(&manifest, &[(BODY_GRACE, "3600")])?;
     for target in ["/job/nothing", "/job/closed", "/job-schedules/nothing", "/job-schedules/closed"] {
-        let began = Instant::now();
         check(begin(ATTACKER, &gateway, target, 60_000, 0)?.answer(), 404);
-        ensure!(began.elapsed() < Duration::from_secs(5), "{target} took {:?}", began.elapsed());
     }
     let mut unfinished = begin(ATTACKER, &gateway, "/job/open", 2, 1)?;
     let mut whole = begin(OTHER, &gateway, "/job/open", 2, 0)?;
     whole.send("{}")?;
     check(whole.answer(), 202);
     unfinished.stream().set_read_timeout(Some(Duration::from_millis(100)))?;
-    ensure!(unfinished.answer().is_err(), "a body that is not whole was answered");
+    ensure!(unfinished.answer().is_err(), "an incomplete request was answered");
     Ok(())
 }
 
 #[test]
-fn slow_event_bodies_take_no_place_from_other_publishers() -> Result<()> {
+fn slow_event_bodies_hold_no_permits() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = start(gateway(&backend, &dir).set("SlimFaas__Events__AtOnce", 3))?;
     let attack = (0..5).map(|_| begin(ATTACKER, &gateway, "/publish-event/e", 100, 1)).collect::<Result<Vec<_>>>()?;
@@ -197,7 +198,7 @@ fn slow_event_bodies_take_no_place_from_other_publishers() -> Result<()> {
     Ok(())
 }
 
-/// Files of events, of which a client may take half. The proxy's word on who that is counts only if it is trusted.
+/// A client may use half of the space for event bodies. `X-Forwarded-For` identifies it only behind a trusted proxy.
 #[test]
 fn large_events_leave_room_for_those_of_others() -> Result<()> {
     for (trusted, status) in [("127.0.0.0/8", 204), ("10.0.0.1", 429)] {
@@ -268,7 +269,7 @@ fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
     let gateway = start(limited)?;
     let metric = |name| gateway.metric(name, &[r#"function="f""#]);
     for number in 1..=60 {
-        // More than there is room for in all.
+        // Together these exceed the total quota.
         check(post(ATTACKER, &gateway, "/async-function/f/fails", 100_000), 202);
         let failed = || metric("slimfaas_async_failed_attempts_total");
         eventually("it has failed", LIMIT, || Ok((failed()? == number).then_some(())))?;

@@ -1,8 +1,8 @@
-//! Clients that hold connections, descriptors or slots do not keep others from theirs.
+//! Clients that hold connections, file descriptors or slots cannot starve other clients.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -18,16 +18,16 @@ use slimfaas_tests::http1::{Answer, Connection, eventually, header, status_of};
 /// The attacker's address; other clients have 127.0.0.1.
 pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const CLIENT: Ipv4Addr = Ipv4Addr::LOCALHOST;
-/// For what must not wait, on a busy machine.
-const SOON: Duration = Duration::from_secs(10);
+/// Timeout for a response or a state on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const CALL: &str = "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n";
 const UPGRADE: &str = "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
 
-/// Does not wait long for what must not be kept waiting.
+/// Connects from `source`, with a read timeout.
 pub(super) fn connect(source: Ipv4Addr, gateway: SocketAddr) -> Result<Connection> {
     let connection = Connection::open_from(source.into(), gateway)?;
-    connection.stream().set_read_timeout(Some(SOON))?;
+    connection.stream().set_read_timeout(Some(TIMEOUT))?;
     Ok(connection)
 }
 
@@ -35,17 +35,25 @@ fn open(source: Ipv4Addr, gateway: &Gateway) -> Result<Connection> {
     connect(source, gateway.address)
 }
 
-/// One request on a connection of its own.
+/// Starts a gateway with a connection limit. No timeout frees a connection during a test.
+fn limited(function: &Backend, connections: usize) -> Result<Gateway> {
+    Fixed::at(function.address)
+        .set("SlimFaas__Limits__Connections", connections)
+        .set("SlimFaas__Limits__HeadersTimeoutSeconds", 3600)
+        .start()
+}
+
+/// Sends one request on a new connection.
 fn request(source: Ipv4Addr, gateway: &Gateway, target: &str) -> Result<Answer> {
     let mut connection = open(source, gateway)?;
     connection.send(format!("GET {target} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
     connection.answer()
 }
 
-/// A function that echoes upgraded connections, answers `/held` never, `/big` with 32 MiB and everything else at once.
+/// Starts a function that echoes on upgraded connections, never answers `/held`, and answers `/big` with 32 MiB.
 fn function() -> Result<Backend> {
     Backend::raw(|mut stream, head| {
-        // A connection that breaks is the test's own doing.
+        // The tests break connections on purpose.
         let _ended = if head.contains("upgrade: websocket") {
             let switch = b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
             stream.write_all(switch).and_then(|()| echo(&mut stream))
@@ -71,7 +79,7 @@ fn echo(stream: &mut std::net::TcpStream) -> std::io::Result<()> {
     }
 }
 
-/// An HTTP/2 connection whose streams have this window.
+/// Opens an HTTP/2 connection whose streams have a receive window of `window` bytes.
 pub(super) async fn http2<B>(source: Ipv4Addr, address: SocketAddr, window: u32) -> Result<SendRequest<B>>
 where
     B: hyper::body::Body<Data = Bytes> + Send + Unpin + 'static,
@@ -95,10 +103,10 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 #[test]
-fn unused_connections_give_way_to_other_clients() -> Result<()> {
+fn idle_connections_are_evicted_for_other_clients() -> Result<()> {
     const LIMIT: usize = 40;
     let function = function()?;
-    let gateway = Fixed::at(function.address).set("SlimFaas__Limits__Connections", LIMIT).start()?;
+    let gateway = limited(&function, LIMIT)?;
     let mut kept = open(CLIENT, &gateway)?;
     for (what, sent, is_answered) in
         [("idle", CALL, true), ("half a head", "GET /function/f/x HTTP/1.1\r\nX: ", false), ("nothing", "", false)]
@@ -129,16 +137,16 @@ fn unused_connections_give_way_to_other_clients() -> Result<()> {
 fn probes_are_answered_while_all_connections_are_in_use() -> Result<()> {
     const LIMIT: usize = 4;
     let function = function()?;
-    let gateway = Fixed::at(function.address).set("SlimFaas__Limits__Connections", LIMIT).start()?;
+    let gateway = limited(&function, LIMIT)?;
     let mut busy = Vec::new();
     for number in 1..=LIMIT {
         let mut connection = open(CLIENT, &gateway)?;
         connection.send("GET /function/f/held HTTP/1.1\r\nHost: h\r\n\r\n")?;
         busy.push(connection);
         // A connection whose request was not read yet may give way to the next one.
-        eventually("in use", SOON, || Ok((function.requests().len() == number).then_some(())))?;
+        eventually("in use", TIMEOUT, || Ok((function.requests().len() == number).then_some(())))?;
     }
-    // More than the reserve has places.
+    // More connections than the reserve for probes holds.
     let silent = (0..100).map(|_| open(CLIENT, &gateway)).collect::<Result<Vec<_>>>()?;
     for probe in ["/health", "/ready"] {
         let answer = request(CLIENT, &gateway, probe).context(probe)?;
@@ -148,14 +156,14 @@ fn probes_are_answered_while_all_connections_are_in_use() -> Result<()> {
     assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
     assert!(refused.text().contains("too-many-connections"), "{}", refused.text());
     drop((silent, busy));
-    eventually("room again", SOON, || Ok((request(CLIENT, &gateway, "/function/f/x")?.status == 200).then_some(())))
+    eventually("room again", TIMEOUT, || Ok((request(CLIENT, &gateway, "/function/f/x")?.status == 200).then_some(())))
 }
 
 #[test]
-fn what_is_in_use_is_closed_only_for_a_client_that_holds_less() -> Result<()> {
+fn active_connections_are_evicted_only_for_a_client_with_fewer() -> Result<()> {
     const LIMIT: usize = 6;
     let function = function()?;
-    let gateway = Fixed::at(function.address).set("SlimFaas__Limits__Connections", LIMIT).start()?;
+    let gateway = limited(&function, LIMIT)?;
     let mut chats = Vec::new();
     for _ in 0..LIMIT {
         let mut chat = open(CLIENT, &gateway)?;
@@ -168,7 +176,7 @@ fn what_is_in_use_is_closed_only_for_a_client_that_holds_less() -> Result<()> {
     assert_eq!(chats.iter_mut().filter_map(|chat| lives(chat).then_some(())).count(), LIMIT);
     assert_eq!(request(ATTACKER, &gateway, "/function/f/x")?.text(), "served", "another client gets its share");
     assert_eq!(chats.iter_mut().filter_map(|chat| lives(chat).then_some(())).count(), LIMIT - 1);
-    eventually("the closed one's slot is free", SOON, || {
+    eventually("the closed one's slot is free", TIMEOUT, || {
         let in_flight = gateway.metric("slimfaas_function_requests_in_flight", &[])?;
         Ok((in_flight == LIMIT as u64 - 1).then_some(()))
     })
@@ -189,8 +197,8 @@ fn http2_requests_leave_descriptors_for_others() -> Result<()> {
             }
             connections.push(sender);
         }
-        let (mut most, begin) = (0, Instant::now());
-        while begin.elapsed() < Duration::from_secs(2) {
+        let mut most = 0;
+        for _ in 0..80 {
             // The attacker's connections go on sending meanwhile.
             tokio::time::sleep(Duration::from_millis(20)).await;
             most = most.max(gateway.open_files()?);
@@ -212,7 +220,7 @@ fn http2_requests_leave_descriptors_for_others() -> Result<()> {
     })
 }
 
-/// A gateway whose function has one slot, and whose clients may stop reading for at most a second.
+/// Starts a gateway whose function has one slot, and whose clients may stop reading for at most a second.
 fn one_slot(function: &Backend) -> Result<Gateway> {
     Fixed::new()
         .function("f", format!("http://{}", function.address), &json!({ "SlimFaas/NumberParallelRequest": "1" }))
@@ -242,7 +250,7 @@ fn an_unread_http2_response_ends_without_the_others_of_its_connection() -> Resul
         runtime()?.block_on(async {
             let mut sender = http2(ATTACKER, gateway.address, window).await?;
             let silent = sender.send_request(get("/function/f/big")?).await?;
-            let waiting = tokio::time::timeout(SOON, sender.send_request(get("/function/f/x")?)).await;
+            let waiting = tokio::time::timeout(TIMEOUT, sender.send_request(get("/function/f/x")?)).await;
             assert_eq!(waiting.context("the slot does not come back")??.status(), StatusCode::OK);
             assert!(silent.into_body().collect().await.is_err(), "it is reset");
             Ok::<_, anyhow::Error>(())

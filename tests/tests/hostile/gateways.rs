@@ -1,5 +1,5 @@
-//! Several gateways of one namespace that were given no key, between an API server that only lists objects and keeps
-//! Secrets. Each has an address of its own, as in a cluster.
+//! Several gateways without a configured peer key, with a fake API server that lists objects and stores Secrets. Each
+//! gateway has its own address, as in a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
@@ -27,7 +27,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// With a function `f` that has a ready pod.
+    /// Starts the API server, with a function `f` that has a ready pod.
     fn start() -> Result<Self> {
         let function = Backend::start(|_| ok("x"))?;
         let container = json!({"name": "c", "ports": [{"containerPort": function.address.port()}]});
@@ -58,7 +58,7 @@ impl Cluster {
         (Ipv4Addr::new(127, 0, 0, 2 + number), self.http).into()
     }
 
-    /// Shows the pod of a gateway, which runs and is not ready.
+    /// Adds the pod of a gateway, running but not ready.
     fn show(&self, number: u8) {
         let mut pod = api_server::pod(&number.to_string(), NAMESPACE, "StatefulSet", "slimfaas");
         pod["status"]["podIP"] = self.address(number).ip().to_string().into();
@@ -68,7 +68,7 @@ impl Cluster {
         self.api.add_object("pods", pod);
     }
 
-    /// Starts a gateway as the original's manifest does: without a word about keys or peers.
+    /// Starts a gateway as the manifest of SlimFaas (.NET) does: without options for keys or peers.
     fn start_gateway(&self, number: u8) -> Result<Server> {
         let (name, address) = (format!("slimfaas-{number}"), self.address(number));
         let dir = self.scratch.path().join(&name);
@@ -119,13 +119,13 @@ fn a_gateway_that_cannot_reach_another_stores_nothing_and_serves_on() -> Result<
     cluster.api.forbid_secrets(true);
     cluster.show(0);
     let first = cluster.start_gateway(0)?;
-    // Alone it needs no key.
+    // A single gateway needs no key.
     wait_stored(&first)?;
     cluster.show(1);
     let second = cluster.start_gateway(1)?;
     let refused = eventually("refused", LIMIT, || Ok(Some(store(&first)?).filter(|answer| answer.status != 202)))?;
     assert_eq!((refused.status, refused.text().contains("gateway-unreached")), (503, true), "{}", refused.text());
-    // Neither founds a store of its own, and both are ready for other requests.
+    // The second gateway does not bootstrap its own store, and both are ready for other requests.
     eventually("ready", LIMIT, || {
         let stored = store(&second)?;
         ensure!(stored.status == 503, "{}", stored.head);
@@ -136,7 +136,7 @@ fn a_gateway_that_cannot_reach_another_stores_nothing_and_serves_on() -> Result<
         let reports = gateway.output().matches("resources: [secrets], verbs: [get]").count();
         assert_eq!(reports, 1, "{}", gateway.output());
     }
-    // Nothing but the right was missing.
+    // Granting the permission is enough; no restart is needed.
     cluster.api.forbid_secrets(false);
     for gateway in [&first, &second] {
         wait_voters(gateway, 2)?;

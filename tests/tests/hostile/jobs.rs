@@ -1,4 +1,4 @@
-//! Callers outside who try to have code of their own run, and web pages that try to use a gateway for it.
+//! Code injection into jobs by external callers, and cross-origin requests from web pages.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use slimfaas_tests::gateway::Gateway;
 use slimfaas_tests::http1::{Answer, Connection, eventually};
 use slimfaas_tests::process::Scratch;
 
-/// For a process to start and end, on a busy machine.
+/// Timeout for a run to start and finish on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 const TOKEN: &str = "hostile-jobs-hostile-jobs-hostile-jobs";
 const PAGE: &str = "Origin: https://evil.example\r\n";
 
-/// What bash runs instead of its own `echo`, if a variable can make it.
+/// Environment variable that makes bash replace its builtin `echo`.
 const FOREIGN_CODE: &str = "BASH_FUNC_echo%%";
 
-/// `report` is a shell script, as many jobs are. `browser` is a job of a pod that shows web pages: it sends the request
-/// that it is given, from inside, and writes what answers it. `closed` is for callers inside.
+/// The jobs under attack. `report` is a shell script. `browser` stands for a pod that renders web pages: it sends the
+/// given request from inside the cluster and prints the response. `closed` is private.
 const MANIFEST: &str = r#"
 schemaVersion: 1
 name: hostile
@@ -54,7 +54,7 @@ fn start(environment: &[(&str, &str)]) -> Result<Gateway> {
     Gateway::local_manifest(MANIFEST, environment)
 }
 
-/// One request to `localhost`, which no page can forge; `headers` end with a line break each.
+/// Sends one request with the host `localhost`, which no page can forge. Each of `headers` ends with a line break.
 fn send(gateway: &Gateway, method: &str, path: &str, headers: &str, body: &str) -> Result<Answer> {
     send_to(gateway, "localhost", method, path, headers, body)
 }
@@ -97,14 +97,14 @@ fn output(gateway: &Gateway, job: &str, body: &Value) -> Result<String> {
 }
 
 #[test]
-fn variables_from_outside_cannot_bring_code() -> Result<()> {
+fn external_callers_cannot_inject_code_through_variables() -> Result<()> {
     let gateway = start(&[])?;
     let scratch = Scratch::new("foreign-code")?;
     let marker = scratch.path().join("ran");
     let code = format!("() {{ : > {}; }}", marker.display());
     let attack = variable(FOREIGN_CODE, &code);
     let annotation = "SlimFaas/JobEnvironmentsWhitelist";
-    // A simple request: browsers send it without asking first.
+    // Browsers send a simple request without a preflight.
     let simple = format!("Content-Type: text/plain\r\n{PAGE}");
     let mut schedule = attack.clone();
     schedule["Schedule"] = json!("* * * * *");
@@ -128,7 +128,7 @@ fn variables_from_outside_cannot_bring_code() -> Result<()> {
 }
 
 #[test]
-fn arguments_from_outside_are_no_script() -> Result<()> {
+fn external_callers_cannot_inject_code_through_arguments() -> Result<()> {
     let gateway = start(&[])?;
     let answer = send(&gateway, "POST", "/job/shell", "", r#"{"Args": ["id"]}"#)?;
     assert_refused(&answer, 400, &["Args", "-c"]);
@@ -145,8 +145,8 @@ fn runs_from_outside_leave_room_for_those_from_inside() -> Result<()> {
         [("SlimFaas__AdminTokenFile", file.to_str().context("a path")?), ("SlimFaas__Jobs__WaitingPerJob", "8")];
     let gateway = start(&token)?;
     let admin = format!("Authorization: Bearer {TOKEN}\r\n");
-    // What it waits for would never come, and it would start what is private.
-    for name in ["nobody", "private"] {
+    // An unknown dependency would block the run forever, and a private one would be woken.
+    for name in ["unknown", "private"] {
         let body = json!({ "DependsOn": [name] }).to_string();
         assert_refused(&send(&gateway, "POST", "/job/slow", "", &body)?, 400, &["DependsOn"]);
     }
@@ -182,7 +182,7 @@ fn web_pages_cannot_use_the_gateway_of_a_laptop() -> Result<()> {
         assert_refused(&answer, 403, &["SlimFaas__CorsAllowOrigin"]);
         assert_eq!(answer.header("access-control-allow-origin"), None, "{method} {path}");
     }
-    // A domain that leads to 127.0.0.1 by now: the browser takes the gateway for the page's own server.
+    // DNS rebinding: the domain now resolves to 127.0.0.1, so the browser treats the gateway as the same origin.
     for headers in ["", "Origin: http://evil.example\r\n"] {
         let answer = send_to(&gateway, "evil.example", "POST", "/job/report", headers, "{}")?;
         assert_refused(&answer, 403, &["SlimFaas__AllowedHosts"]);
@@ -224,14 +224,14 @@ fn pages_have_no_permissions_of_the_pod_that_shows_them() -> Result<()> {
         assert!(answer.starts_with("HTTP/1.1 403 "), "{method} {path}: {answer}");
         assert!(answer.contains("SlimFaas__CorsAllowOrigin"), "{answer}");
     }
-    // No page of another origin reads queued requests, whatever it shows.
+    // Cross-origin pages cannot read queued requests, even with credentials.
     let preflight =
         format!("{PAGE}Access-Control-Request-Method: GET\r\nAccess-Control-Request-Headers: authorization\r\n");
     for (method, headers) in [("OPTIONS", preflight.as_str()), ("GET", PAGE)] {
         let answer = send(&gateway, method, "/async-functions/private/queue", headers, "")?;
         assert!(!answer.head.contains("access-control-"), "{}", answer.head);
     }
-    // What is public stays so for every page.
+    // Public routes stay open to every origin.
     let public = send(&gateway, "GET", "/job/report", PAGE, "")?;
     assert_eq!((public.status, public.header("access-control-allow-origin")), (200, Some("*")));
     Ok(())

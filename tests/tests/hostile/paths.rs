@@ -1,6 +1,4 @@
-//! Private paths in disguise, and targets that leave a function's own paths.
-
-use std::time::{Duration, Instant};
+//! Obfuscated private paths, and path traversal out of a function's base path.
 
 use anyhow::Result;
 use serde_json::json;
@@ -8,8 +6,8 @@ use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{self, Connection};
 
-/// A public function with private paths, a private one with a public path, and one whose base path is a part of the
-/// first one's server.
+/// Starts a public function with private paths, a private one with a public path, and one with a base path on the same
+/// server.
 fn start() -> Result<(Gateway, Backend)> {
     let backend = Backend::start(|request| ok(request.target()))?;
     let url = format!("http://{}", backend.address);
@@ -37,8 +35,8 @@ fn assert_hidden(gateway: &Gateway, backend: &Backend, targets: &[&str]) {
     }
 }
 
-/// Each of these is `/admin/f` or `/api/admin/f` to nginx, Go, Python or Node.
-const DISGUISES: &[&str] = &[
+/// Paths that nginx, Go, Python or Node resolve to `/admin/f` or `/api/admin/f`.
+const OBFUSCATED_PATHS: &[&str] = &[
     "/a\\b/../admin/f",
     "/a%5cb/../%61dmin/f",
     "/a%5cb/%2e%2e/%61dmin/f",
@@ -54,7 +52,7 @@ const DISGUISES: &[&str] = &[
 #[test]
 fn private_paths_are_not_reachable_by_names_that_servers_read_differently() -> Result<()> {
     let (gateway, backend) = start()?;
-    for path in DISGUISES {
+    for path in OBFUSCATED_PATHS {
         for route in ["function", "async-function"] {
             assert_hidden(&gateway, &backend, &[&format!("/{route}/open{path}")]);
         }
@@ -123,7 +121,7 @@ fn a_target_does_not_climb_out_of_a_base_path() -> Result<()> {
     Ok(())
 }
 
-/// An ingress resolves these to a route that it lets pass, and forwards them as they came.
+/// An ingress normalizes these targets to a route that it allows, and forwards them unchanged.
 #[test]
 fn a_target_that_an_ingress_takes_for_another_route_is_not_found() -> Result<()> {
     let (gateway, backend) = start()?;
@@ -140,23 +138,28 @@ fn a_target_that_an_ingress_takes_for_another_route_is_not_found() -> Result<()>
     Ok(())
 }
 
+/// Guards against a timing side channel. Compares CPU time, which excludes the time spent waiting for a busy CPU.
 #[test]
 fn a_long_path_does_not_reveal_private_functions() -> Result<()> {
     let (gateway, _backend) = start()?;
     let mut connection = Connection::open(gateway.address)?;
-    let mut fastest = [Duration::MAX; 2];
-    // Alternating, so that both see the same load; the minimum excludes other activity of the machine.
-    for _ in 0..60 {
-        for (function, fastest) in ["closed", "absent"].iter().zip(&mut fastest) {
-            let path = "/a/%2e%2e".repeat(6000);
-            let begin = Instant::now();
-            connection.send(format!("GET /function/{function}{path} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
-            assert_eq!(connection.answer()?.status, 404);
-            *fastest = begin.elapsed().min(*fastest);
+    let path = "/a/%2e%2e".repeat(6000);
+    let mut samples = [Vec::new(), Vec::new()];
+    for _ in 0..7 {
+        for (function, samples) in ["closed", "absent"].iter().zip(&mut samples) {
+            let before = gateway.cpu_time()?;
+            for _ in 0..20 {
+                connection.send(format!("GET /function/{function}{path} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+                assert_eq!(connection.answer()?.status, 404);
+            }
+            samples.push(gateway.cpu_time()?.saturating_sub(before));
         }
     }
-    let [private, unknown] = fastest;
-    // What a busy machine does to two equal ones; matching each rule against the whole path takes 40 times as long.
+    let [private, unknown] = samples.map(|mut samples| {
+        samples.sort_unstable();
+        samples[samples.len() / 2]
+    });
+    // The factor allows for noise; matching each rule against the whole path would cost 40 times as much.
     assert!(private < unknown * 3, "private: {private:?}, unknown: {unknown:?}");
     Ok(())
 }

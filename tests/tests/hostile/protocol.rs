@@ -1,4 +1,4 @@
-//! Requests and responses that two readers could understand differently.
+//! Requests and responses that two parsers could interpret differently.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
@@ -17,7 +17,7 @@ use slimfaas_tests::process::Scratch;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A function `f` at `backend` that also gets the event `e`.
+/// Configures a function `f` at `backend` that subscribes to the event `e`.
 fn subscriber(backend: &Backend) -> Fixed<'static> {
     let annotations = json!({ "SlimFaas/SubscribeEvents": "e" });
     Fixed::new().function("f", format!("http://{}", backend.address), &annotations)
@@ -48,7 +48,7 @@ fn http2(gateway: &Gateway, request: http::request::Builder, body: &'static str)
 }
 
 #[test]
-fn publisher_may_wait_longer_than_time_lasts() -> Result<()> {
+fn huge_prefer_wait_does_not_overflow() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     let gateway = subscriber(&backend).start()?;
     for wait in [u64::MAX, u64::MAX / 1000, 1] {
@@ -127,8 +127,8 @@ fn callback_ends_only_requests_of_its_function() -> Result<()> {
             "GET /async-functions/g/elements/{id} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {token}\r\n\r\n"
         );
         let answer = http1::request(gateway.address, &head)?;
-        let element: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        Ok::<_, anyhow::Error>((answer.status, element["State"].as_str().unwrap_or_default().to_owned()))
+        let queued: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        Ok::<_, anyhow::Error>((answer.status, queued["State"].as_str().unwrap_or_default().to_owned()))
     };
     eventually("accepted", LIMIT, || Ok((state()? == (200, "Accepted".to_owned())).then_some(())))?;
     for status in ["success", "failure"] {
@@ -143,7 +143,7 @@ fn callback_ends_only_requests_of_its_function() -> Result<()> {
 }
 
 #[test]
-fn clients_cannot_speak_as_the_gateway() -> Result<()> {
+fn clients_cannot_forge_gateway_headers() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     let gateway = subscriber(&backend).start()?;
     let forged = "SlimFaas-Element-Id: 0190a0b0-0000-7000-8000-000000000000\r\nSlimFaas-Last-Try: true\r\n\
@@ -211,7 +211,7 @@ fn response_has_one_length_and_the_gateways_version() -> Result<()> {
     Ok(())
 }
 
-/// A client that reads the response only after sending the whole request.
+/// The client reads the response only after sending the whole request.
 #[test]
 fn a_rejected_upload_gets_the_reason() -> Result<()> {
     const LENGTH: usize = 32 << 20;
@@ -250,9 +250,9 @@ fn upload_goes_on_or_ends_when_the_function_answers_early() -> Result<()> {
         let mut bytes = vec![0; 1 << 20];
         while stream.read(&mut bytes).is_ok_and(|read| read > 0) {}
     })?;
-    let gateway = Fixed::at(backend.address).start()?;
-    // Far less than the time after which an unused connection to a function is closed.
-    let mut connection = Connection::open_within(gateway.address, Duration::from_secs(15))?;
+    // The idle timeout must not be what unblocks the upload.
+    let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600).start()?;
+    let mut connection = Connection::open_within(gateway.address, LIMIT)?;
     let length = 64 << 20;
     connection.send(format!("POST /function/f/ HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\nbegin"))?;
     assert_eq!(connection.answer()?.text(), "early");

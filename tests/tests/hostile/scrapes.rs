@@ -1,21 +1,32 @@
-//! A client that asks the gateway about itself without end.
+//! Clients that scrape `/metrics` in a loop must not block the traffic thread.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use slimfaas_tests::gateway::Fixed;
+use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{self as client, eventually};
 use slimfaas_tests::process::Scratch;
 
-/// Each has a request that is being delivered and one that waits, which a scrape reads from the disk.
+/// Number of functions. Each has one request in flight and one waiting, which a scrape reads from the disk.
 const FUNCTIONS: usize = 100;
 
 const SCRAPERS: usize = 4;
 
 const READY: Duration = Duration::from_secs(30);
+
+/// Returns the CPU time of the gateway's first traffic thread.
+fn traffic_cpu_time(gateway: &Gateway) -> Result<Duration> {
+    for thread in std::fs::read_dir(format!("/proc/{}/task", gateway.pid()))? {
+        let thread = thread?.path();
+        if std::fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.trim() == "traffic-0") {
+            let times = std::fs::read_to_string(thread.join("schedstat"))?;
+            return Ok(Duration::from_nanos(times.split(' ').next().context("empty schedstat")?.parse()?));
+        }
+    }
+    bail!("the gateway has no thread named traffic-0")
+}
 
 #[test]
 fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
@@ -34,30 +45,21 @@ fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
         let answer = client::get(address, &target)?;
         ensure!(answer.status == 202, "{target} is not stored: {}{}", answer.head, gateway.log());
     }
-    let (ends, scrapes) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let mut others = 0;
-    std::thread::scope(|scope| -> Result<()> {
+    let (traffic_before, total_before) = (traffic_cpu_time(&gateway)?, gateway.cpu_time()?);
+    std::thread::scope(|scope| {
         for _ in 0..SCRAPERS {
             scope.spawn(|| {
-                while !ends.load(Ordering::Relaxed) {
+                for _ in 0..10 {
                     let answer = client::get(address, "/metrics").expect("metrics");
                     assert!(answer.text().contains("slimfaas_function_queue_oldest_ready_seconds"));
-                    scrapes.fetch_add(1, Ordering::Relaxed);
+                    assert_eq!(client::get(address, "/health").expect("health").status, 200);
                 }
             });
         }
-        let asked = || -> Result<()> {
-            while scrapes.load(Ordering::Relaxed) < 10 * SCRAPERS {
-                ensure!(client::get(address, "/health")?.status == 200, "not healthy");
-                others += 1;
-            }
-            Ok(())
-        }();
-        ends.store(true, Ordering::Relaxed);
-        asked
-    })?;
-    // On a thread that renders metrics, each of them would have waited for some scrapes.
-    let scrapes = scrapes.load(Ordering::Relaxed);
-    ensure!(others > 2 * scrapes, "{others} requests were answered during {scrapes} scrapes");
+    });
+    // A traffic thread that rendered the metrics would account for nearly all of the CPU time.
+    let traffic = traffic_cpu_time(&gateway)? - traffic_before;
+    let total = gateway.cpu_time()?.saturating_sub(total_before);
+    ensure!(traffic < total / 2, "the traffic thread used {traffic:?} of {total:?} of CPU time");
     Ok(())
 }

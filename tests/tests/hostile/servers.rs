@@ -28,7 +28,7 @@ const FOUND_MIN: usize = 5;
 /// Leaks to print.
 const SHOWN_MAX: usize = 20;
 
-/// Each contains its own path.
+/// The served files; each contains its own path.
 const FILES: &[&str] = &[
     "/f",
     "/open/f",
@@ -42,7 +42,7 @@ const FILES: &[&str] = &[
     "/api/admin/f",
 ];
 
-/// Rules of a function, and what is private by them.
+/// Visibility rules of a function, and the files that they make private.
 struct RuleSet {
     name: &'static str,
     default: &'static str,
@@ -106,7 +106,7 @@ fn no_private_file_is_served_by_any_server() -> Result<()> {
         while left > 0 {
             let paths = left.min(PIPELINED / functions.len());
             left -= paths;
-            let paths: Vec<String> = (0..paths).map(|_| odd_path(&mut random)).collect();
+            let paths: Vec<String> = (0..paths).map(|_| obfuscated_path(&mut random)).collect();
             let calls = paths.iter().flat_map(|path| functions.iter().map(move |(name, rules)| (name, rules, path)));
             let origin = random.pick(&["", "", "", "http://gateway", "HTTP://other:1"]);
             let requests = calls.clone().map(|(name, _, path)| request(origin, name, path));
@@ -142,10 +142,10 @@ fn request(origin: &str, function: &str, path: &str) -> String {
     format!("GET {origin}/function/{function}{path} HTTP/1.1\r\nHost: gateway\r\n\r\n")
 }
 
-/// What one connection got.
+/// The files served on one connection.
 #[derive(Default)]
 struct ServedFiles {
-    /// By function.
+    /// Number of public files served, by function.
     public: BTreeMap<String, usize>,
     private: Vec<String>,
 }
@@ -169,10 +169,10 @@ const UPS: &[&str] = &["..", "..", "..", "%2e%2e", ".%2E", "%252e%252e", "..;", 
 const SEPARATORS: &[&str] = &["//", "/./", "/;/", "/%2e/", "\\", "%5c", "%2f", "%2F", "%252f", "/%09/"];
 const ENDS: &[&str] = &["/", "/.", "?", "?x=/open", "%3f", "%23", "%00", ";v=1", "/x/..", "/%2e%2e/f", "//"];
 
-/// The way to a file as some server may read it: with detours that it resolves, and spelled in other ways.
-fn odd_path(random: &mut Random) -> String {
+/// Generates an obfuscated path to a file, with dot segments and encodings that some servers resolve.
+fn obfuscated_path(random: &mut Random) -> String {
     let file = random.pick(FILES);
-    // A quarter is as it should be; the more is odd at once, the fewer servers understand it.
+    // A quarter of the paths is unchanged; the more obfuscations a path has, the fewer servers resolve it.
     let oddity = random.below(4);
     let is_odd = |random: &mut Random| random.below(12) < oddity;
     let separator = |random: &mut Random| if random.below(24) < oddity { random.pick(SEPARATORS) } else { "/" };
@@ -209,16 +209,16 @@ fn odd_path(random: &mut Random) -> String {
     path
 }
 
-/// One of each kind, all with the same files. The error: something is not installed.
+/// Starts one server of each kind on the same files. Fails if one is not installed.
 fn start_servers(dir: &Path) -> Result<Vec<(&'static str, Server)>> {
     let www = dir.join("www");
     let script = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/hostile/servers").join(name);
-    let (nginx, node, python) = (program("nginx")?, program("node")?, program("python3")?);
+    let (nginx, node, python) = (binary("nginx")?, binary("node")?, binary("python3")?);
     let go = tools::find("fileserver")?;
     let mut servers = Vec::new();
-    let mut start = |name: &'static str, program: &Path, arguments: &dyn Fn(u16, &mut Command)| -> Result<()> {
+    let mut start = |name: &'static str, binary: &Path, arguments: &dyn Fn(u16, &mut Command)| -> Result<()> {
         let port = claim_ports(1)?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         arguments(port, &mut command);
         servers.push((name, Server::start(name, &mut command, loopback(port), dir)?));
         Ok(())
@@ -243,7 +243,7 @@ fn start_servers(dir: &Path) -> Result<Vec<(&'static str, Server)>> {
     Ok(servers)
 }
 
-/// Without anything that needs another directory or user than the test's.
+/// Returns a configuration that needs only the test's directory and user.
 fn nginx_configuration(port: u16) -> String {
     let dirs: String =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name}; ")).concat();
@@ -255,10 +255,10 @@ fn nginx_configuration(port: u16) -> String {
     )
 }
 
-/// On the path, or among an administrator's programs.
-fn program(name: &str) -> Result<PathBuf> {
+/// Finds a binary in `PATH` or `/usr/sbin`.
+fn binary(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-    let found = dirs.map(|dir| dir.join(name)).find(|program| program.is_file());
+    let found = dirs.map(|dir| dir.join(name)).find(|binary| binary.is_file());
     found.with_context(|| format!("{name} is not installed: cargo xtask ci installs it"))
 }

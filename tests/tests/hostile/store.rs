@@ -1,5 +1,4 @@
-//! Files of the store that are corrupt, missing or in use: what is stored is not lost without a word, and functions are
-//! served all the same.
+//! Store files that are corrupt, missing or locked: no data is lost silently, and synchronous calls are still served.
 
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -16,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 const BODY: &str = "a queued request that must not be lost";
 
-/// A gateway with a function that fails, so that every asynchronous call of it waits for its next try.
+/// Starts a gateway whose failed queued requests wait a day for their next attempt.
 fn gateway(backend: &Backend, dir: &Path) -> Result<Gateway> {
     let calls = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [86400], "HttpStatusRetries": [500]}});
     Fixed::new()
@@ -37,12 +36,12 @@ fn enqueue(gateway: &Gateway, body: &[u8]) -> Result<u16> {
 }
 
 fn wait_for_retries(gateway: &Gateway, count: u64) -> Result<()> {
-    eventually("queued requests that wait for their next try", LIMIT, || {
+    eventually("queued requests that wait for a retry", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_queue_retry_pending_items", &[])? == count).then_some(()))
     })
 }
 
-/// Functions are served; requests that need the store are rejected.
+/// Checks that functions are served and that requests which need the store are rejected.
 fn check_impaired(gateway: &Gateway) -> Result<()> {
     let answer = gateway.get("/function/f/hello")?;
     assert_eq!((answer.status, answer.text()), (200, "served".to_owned()));
@@ -55,7 +54,7 @@ fn check_impaired(gateway: &Gateway) -> Result<()> {
 }
 
 #[test]
-fn a_missing_database_is_named_and_nothing_is_forgotten() -> Result<()> {
+fn a_missing_store_file_is_reported_and_not_recreated() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
     for missing in ["store.redb", "store.log"] {
@@ -73,13 +72,13 @@ fn a_missing_database_is_named_and_nothing_is_forgotten() -> Result<()> {
         let expected = format!("{} is missing", file.display());
         assert_eq!(log.matches(&expected).count(), 1, "{log}");
         drop(without);
-        assert!(!file.exists(), "nothing was put in its place");
+        assert!(!file.exists(), "the missing file was recreated");
         std::fs::rename(&aside, &file)?;
     }
     wait_for_retries(&gateway(&backend, &dir)?, 1)
 }
 
-/// The files that the log says are to be moved away.
+/// Returns the files that the log advises to move away.
 fn to_move(log: &str) -> Result<Vec<PathBuf>> {
     let advice = log.split_once("to start with an empty store, move away ").context("no advice")?.1;
     let files = advice.split_once(". Then restart").context("no end of the advice")?.0;
@@ -97,10 +96,10 @@ fn the_advice_for_a_corrupt_store_works_to_the_letter() -> Result<()> {
     let log = corruption(&dir)?;
     let corrupt = gateway(&backend, &dir)?;
     check_impaired(&corrupt)?;
-    let said = corrupt.log();
-    assert!(said.contains(&format!("{} is corrupt", log.display())), "{said}");
+    let output = corrupt.log();
+    assert!(output.contains(&format!("{} is corrupt", log.display())), "{output}");
     drop(corrupt);
-    let files = to_move(&said)?;
+    let files = to_move(&output)?;
     for (number, file) in files.iter().enumerate() {
         std::fs::rename(file, scratch.path().join(format!("moved-{number}")))?;
     }
@@ -118,12 +117,12 @@ fn corruption(dir: &Path) -> Result<PathBuf> {
     Ok(log)
 }
 
-/// On Kubernetes a single gateway has a peer port too, and may get peers at any time.
+/// A single gateway on Kubernetes has a peer port too, and may get peers at any time.
 #[test]
 fn a_corrupt_store_does_not_stop_a_gateway_that_waits_for_peers() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let (dir, key) = (scratch.path().join("store"), scratch.path().join("key"));
-    std::fs::write(&key, "a key of a test, which everybody may know\n")?;
+    std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
     let port = claim_ports(1)?;
     let start = || {
         Fixed::at(backend.address)
@@ -155,21 +154,21 @@ fn a_second_gateway_with_the_same_store_says_so_once() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
     let first = gateway(&backend, &dir)?;
-    // It listens a moment before it opens its store.
+    // The gateway listens shortly before it opens its store.
     assert_eq!(enqueue(&first, b"x")?, 202);
     let expected = "is already open in another process";
-    let said = match gateway(&backend, &dir) {
+    let output = match gateway(&backend, &dir) {
         Err(error) => format!("{error:#}"),
         Ok(second) => eventually("its end", LIMIT, || {
-            let said = second.log();
-            Ok(said.contains("slimfaas: cannot start").then_some(said))
+            let output = second.log();
+            Ok(output.contains("slimfaas: cannot start").then_some(output))
         })?,
     };
-    assert_eq!(said.matches(expected).count(), 1, "{said}");
+    assert_eq!(output.matches(expected).count(), 1, "{output}");
     Ok(())
 }
 
-/// Every file and directory that others may read or change.
+/// Collects the files and directories that other users may read or change.
 fn open_to_others(dir: &Path, found: &mut Vec<String>) -> Result<()> {
     let mode = std::fs::metadata(dir)?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -183,7 +182,7 @@ fn open_to_others(dir: &Path, found: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// As an earlier release left them.
+/// Makes the files world-readable, as an earlier release left them.
 fn open_up(path: &Path) -> Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 }))?;
     if path.is_dir() {
@@ -195,7 +194,7 @@ fn open_up(path: &Path) -> Result<()> {
 }
 
 #[test]
-fn stored_requests_are_for_the_gateways_user_alone() -> Result<()> {
+fn store_files_are_accessible_only_to_their_owner() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
     let first = gateway(&backend, &dir)?;

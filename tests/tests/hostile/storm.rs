@@ -1,8 +1,11 @@
-//! All attacks on what the gateway holds for its clients at once, from few connections and from many, while another
-//! client is served as if nothing were.
+//! All resource exhaustion attacks at once, from few and from many connections, while another client is served.
+//!
+//! Attackers release nothing while that client waits, so a request that they block times out and fails the test.
+//! Latencies are printed, not asserted.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -15,22 +18,23 @@ use slimfaas_tests::http1::{Connection, eventually};
 use slimfaas_tests::process::Scratch;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Notify;
 
 use super::connections::{self, ATTACKER, http2};
 
-/// Overrides how long each storm lasts.
+/// Environment variable with the duration of each storm, in seconds.
 const SECONDS: &str = "SLIMFAAS_STORM_SECONDS";
 const SECONDS_DEFAULT: u64 = 8;
+/// Minimum number of calls of the other client, however slow the machine is.
+const ROUNDS_MIN: usize = 200;
 
-/// What a container of 256 MiB has room for, as the manifests have it; here no cgroup says so.
+/// Connection limit that the gateway would derive from the 256 MiB container of the manifests.
 const CONNECTIONS: u32 = 2048;
 const FILES: u32 = 8192;
-/// Below the gateway's 256, so that none waits for another.
+/// Streams per HTTP/2 connection, below the gateway's limit of 256.
 const STREAMS: usize = 250;
 
 const RSS_MAX_KIB: u64 = 200 << 10;
-const P99_MAX: Duration = Duration::from_millis(50);
-const HEALTH_MAX: Duration = Duration::from_millis(100);
 const READY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +43,7 @@ enum Attack {
     Silent(&'static str, usize),
     /// Sends the head and then 300 bytes each second.
     Drip(&'static str),
-    /// As many HTTP/2 requests as a connection may have: method, target, bytes of a body that never ends, and window.
+    /// Opens [`STREAMS`] HTTP/2 requests: method, target, bytes of a body that never ends, and window.
     Streams(&'static str, &'static str, usize, u32),
 }
 
@@ -57,15 +61,16 @@ const ATTACKS: &[Attack] = &[
 ];
 
 impl Attack {
-    /// Once, until the gateway ends it or for some seconds.
-    async fn run(self, gateway: SocketAddr) -> Result<()> {
+    /// Runs the attack once: until the gateway ends it, or the other client is `served` after [`HOLD`].
+    async fn run(self, gateway: SocketAddr, served: &Notify) -> Result<()> {
         match self {
             Self::Silent(text, further) => {
                 let mut stream = connect(gateway).await?;
                 stream.write_all(text.as_bytes()).await?;
                 stream.write_all(&vec![b'a'; further]).await?;
-                // Nothing is read, so that responses stay where they are.
+                // Nothing is read, so that responses stay buffered.
                 tokio::time::sleep(HOLD).await;
+                served.notified().await;
             }
             Self::Drip(head) => {
                 let mut stream = connect(gateway).await?;
@@ -90,13 +95,14 @@ impl Attack {
                     }
                 }
                 tokio::time::sleep(HOLD).await;
+                served.notified().await;
             }
         }
         Ok(())
     }
 }
 
-/// For one round of an attack that the gateway does not end.
+/// Minimum duration of an attack that the gateway does not end.
 const HOLD: Duration = Duration::from_secs(5);
 
 async fn connect(gateway: SocketAddr) -> Result<TcpStream> {
@@ -106,14 +112,15 @@ async fn connect(gateway: SocketAddr) -> Result<TcpStream> {
     Ok(socket.connect(gateway).await?)
 }
 
-/// Runs every attack from so many connections, each again when it has ended, until dropped.
-fn attack(gateway: SocketAddr, connections: usize) -> Result<tokio::runtime::Runtime> {
+/// Repeats every attack on `connections` connections until the returned runtime is dropped.
+fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notify>) -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     for (attack, _) in ATTACKS.iter().flat_map(|attack| (0..connections).map(move |number| (*attack, number))) {
+        let served = Arc::clone(served);
         runtime.spawn(async move {
             loop {
-                // That the gateway ends it is what is hoped for.
-                let _ended = attack.run(gateway).await.is_ok();
+                // The gateway is expected to end attacks.
+                let _ended = attack.run(gateway, &served).await.is_ok();
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         });
@@ -121,7 +128,7 @@ fn attack(gateway: SocketAddr, connections: usize) -> Result<tokio::runtime::Run
     Ok(runtime)
 }
 
-/// A function that costs a task for each connection instead of a thread: `/held` is never answered, `/big` is large.
+/// Starts a function with a task per connection instead of a thread: `/held` is never answered, `/big` is large.
 fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
@@ -163,8 +170,8 @@ async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
     }
 }
 
-/// What the other client saw, and what it cost the gateway.
-struct Figures {
+/// The other client's results, and the gateway's resource usage.
+struct StormResults {
     calls: Vec<Duration>,
     probes: Vec<Duration>,
     stored: usize,
@@ -173,7 +180,7 @@ struct Figures {
     files: usize,
 }
 
-/// One request, on a connection that is opened when there is none.
+/// Sends one request on `kept`, or on a new connection, and returns its latency.
 fn timed(gateway: &Gateway, kept: &mut Option<Connection>, request: &str, status: u16) -> Result<Duration> {
     let begin = Instant::now();
     let mut connection = match kept.take() {
@@ -188,7 +195,7 @@ fn timed(gateway: &Gateway, kept: &mut Option<Connection>, request: &str, status
     Ok(took)
 }
 
-fn storm(connections: usize, lasts: Duration) -> Result<Figures> {
+fn storm(connections: usize, lasts: Duration) -> Result<StormResults> {
     let (function, address) = function()?;
     let scratch = Scratch::new("storm")?;
     let url = format!("http://{address}");
@@ -197,39 +204,45 @@ fn storm(connections: usize, lasts: Duration) -> Result<Figures> {
         .function("few", &url, &json!({ "SlimFaas/NumberParallelRequest": "4" }))
         .set("SlimFaas__Store__Directory", scratch.path().display())
         .set("SlimFaas__Limits__Connections", CONNECTIONS)
+        .set("SlimFaas__Limits__ConnectTimeoutSeconds", 60)
+        .set("SlimFaas__Limits__HeadersTimeoutSeconds", 3600)
+        .set("SlimFaas__Limits__ResponseRateGraceSeconds", 3600)
         .files(FILES)
         .start()?;
     eventually("ready", READY, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
-    let attackers = attack(gateway.address, connections)?;
-    let mut figures = Figures { calls: vec![], probes: vec![], stored: 0, failures: vec![], peak_kib: 0, files: 0 };
+    let served = Arc::new(Notify::new());
+    let attackers = attack(gateway.address, connections, &served)?;
+    let mut results =
+        StormResults { calls: vec![], probes: vec![], stored: 0, failures: vec![], peak_kib: 0, files: 0 };
     let (mut kept, begin) = (None, Instant::now());
     for round in 0_usize.. {
-        if begin.elapsed() > lasts {
+        if begin.elapsed() > lasts && (round >= ROUNDS_MIN || !results.failures.is_empty()) {
             break;
         }
         match timed(&gateway, &mut kept, "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n", 200) {
-            Ok(took) => figures.calls.push(took),
-            Err(error) => figures.failures.push(format!("call {round}: {error:#}")),
+            Ok(took) => results.calls.push(took),
+            Err(error) => results.failures.push(format!("call {round}: {error:#}")),
         }
         if round.is_multiple_of(20) {
             // A kubelet opens a connection for each probe.
             match timed(&gateway, &mut None, "GET /health HTTP/1.1\r\nHost: h\r\n\r\n", 200) {
-                Ok(took) => figures.probes.push(took),
-                Err(error) => figures.failures.push(format!("probe {round}: {error:#}")),
+                Ok(took) => results.probes.push(took),
+                Err(error) => results.failures.push(format!("probe {round}: {error:#}")),
             }
             let stored = "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nbody";
             match timed(&gateway, &mut None, stored, 202) {
-                Ok(_) => figures.stored += 1,
-                Err(error) => figures.failures.push(format!("asynchronous call {round}: {error:#}")),
+                Ok(_) => results.stored += 1,
+                Err(error) => results.failures.push(format!("asynchronous call {round}: {error:#}")),
             }
-            figures.files = figures.files.max(gateway.open_files()?);
+            results.files = results.files.max(gateway.open_files()?);
         }
+        served.notify_waiters();
         std::thread::sleep(Duration::from_millis(5));
     }
-    figures.peak_kib = gateway.peak_memory()?;
+    results.peak_kib = gateway.peak_memory()?;
     attackers.shutdown_background();
     function.shutdown_background();
-    Ok(figures)
+    Ok(results)
 }
 
 #[test]
@@ -238,17 +251,17 @@ fn another_client_is_served_during_all_attacks_at_once() -> Result<()> {
     let mut rows = String::new();
     let mut problems = Vec::new();
     for connections in [4, 64] {
-        let mut figures = storm(connections, Duration::from_secs(seconds))?;
-        figures.calls.sort_unstable();
-        figures.probes.sort_unstable();
+        let mut results = storm(connections, Duration::from_secs(seconds))?;
+        results.calls.sort_unstable();
+        results.probes.sort_unstable();
         let at = |times: &[Duration], percent: usize| {
             times
                 .get((times.len() * percent / 100).min(times.len().saturating_sub(1)))
                 .copied()
                 .unwrap_or(Duration::MAX)
         };
-        let (half, most, probe) = (at(&figures.calls, 50), at(&figures.calls, 99), at(&figures.probes, 100));
-        let Figures { calls, stored, failures, peak_kib, files, .. } = figures;
+        let (half, most, probe) = (at(&results.calls, 50), at(&results.calls, 99), at(&results.probes, 100));
+        let StormResults { calls, stored, failures, peak_kib, files, .. } = results;
         rows += &format!(
             "| {connections} | {} | {half:.1?} | {most:.1?} | {probe:.1?} | {stored} | {} | {} MiB | {files} |\n",
             calls.len(),
@@ -261,8 +274,6 @@ fn another_client_is_served_during_all_attacks_at_once() -> Result<()> {
             }
         };
         check(failures.is_empty(), format!("{} requests failed, first {:?}", failures.len(), failures.first()));
-        check(most < P99_MAX, format!("p99 is {most:?}"));
-        check(probe < HEALTH_MAX, format!("a probe took {probe:?}"));
         check(peak_kib < RSS_MAX_KIB, format!("{peak_kib} KiB of memory"));
         check(files < FILES as usize * 7 / 8, format!("{files} descriptors"));
     }

@@ -15,12 +15,12 @@ use super::recorded::RecordingFunction;
 
 const PARTITIONS: u32 = 6;
 const KEYS: usize = 500;
-/// For records to arrive after the last crash.
+/// Timeout for records to arrive after a crash.
 const LIMIT: Duration = Duration::from_secs(600);
-/// For the function to start.
+/// Timeout for the function to start.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Connector killed five times, gateway killed twice, broker stopped once.
+/// The process to restart: the connector and the gateway are killed, the broker is stopped gracefully.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Connector,
@@ -56,7 +56,7 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     broker.create_topic("orders", PARTITIONS)?;
     let mut function = RecordingFunction::start(0, "")?;
     let (servers, url) = (broker.address.to_string(), function.url());
-    // The broker's lowest limit: a killed connector keeps its partitions so long.
+    // The lowest session timeout that the broker allows: a killed connector keeps its partitions for this long.
     let dir = Scratch::new("client")?;
     let properties = dir.path().join("properties").display().to_string();
     std::fs::write(&properties, "session.timeout.ms=6000\n")?;
@@ -81,7 +81,7 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     write(share)?;
     eventually("the first record wakes the function", START_LIMIT, || Ok((function.calls()? > 0).then_some(())))?;
     for fault in FAULTS {
-        // In the middle of its work, and not while it waits for its partitions.
+        // The fault hits while the connector delivers, not while it waits for its partitions.
         let delivered = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
         let enough = delivered()? + u64::try_from(share / 2)?;
         write(share)?;
@@ -99,7 +99,11 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
     let ends = broker.ends("orders")?;
     let produced = usize::try_from(ends.values().sum::<i64>())?;
     ensure!(produced >= count, "the broker has {produced} of {count} records");
-    let arrived = eventually("all records", LIMIT, || Ok((function.records()? == produced).then_some(())));
+    let arrived = eventually("all records", LIMIT, || {
+        // Each poll parses the whole file.
+        std::thread::sleep(Duration::from_millis(200));
+        Ok((function.records()? == produced).then_some(()))
+    });
     let recorded = function.recorded()?;
     for (partition, end) in ends {
         let found = recorded.offsets.get(&partition).cloned().unwrap_or_default();

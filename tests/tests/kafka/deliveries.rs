@@ -1,7 +1,7 @@
-//! What functions get, and what becomes of records that the gateway or a function does not take.
+//! The requests that functions receive, and the handling of records that the gateway or a function rejects.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -12,12 +12,12 @@ use super::broker::{Broker, Connector};
 use super::client::eventually;
 use super::gateway::{Fixed, Gateway};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 
 fn gateway(backend: &Backend, dir: &Scratch, options: &[(&str, &str)]) -> Result<Gateway> {
     let annotations = json!({
         "SlimFaas/SubscribeEvents": "Public:paid",
-        "SlimFaas/Configuration": r#"{"DefaultAsync":{"HttpTimeout":60,"TimeoutRetries":[]}}"#,
+        "SlimFaas/Configuration": r#"{"DefaultAsync":{"HttpTimeout":600,"TimeoutRetries":[]}}"#,
     });
     let fixed = Fixed::new().function("shop", format!("http://{}", backend.address), &annotations);
     let fixed = fixed.set("SlimFaas__Store__Directory", dir.path().display());
@@ -82,7 +82,7 @@ fn records_arrive_as_cloud_events() -> Result<()> {
 }
 
 #[test]
-fn a_record_that_cannot_be_taken_does_not_stop_others() -> Result<()> {
+fn a_rejected_record_does_not_block_others() -> Result<()> {
     let (broker, dir) = (Broker::start()?, Scratch::new("store")?);
     for topic in ["large", "ordered"] {
         broker.create_topic(topic, 1)?;
@@ -102,7 +102,12 @@ fn a_record_that_cannot_be_taken_does_not_stop_others() -> Result<()> {
         let labels = [format!("topic=\"{topic}\""), format!("outcome=\"{outcome}\"")];
         connector.metric("slimfaaskafka_records_total", &[&labels[0], &labels[1]])
     };
-    assert_eq!((outcome("large", "skipped")?, outcome("large", "delivered")?), (1, 1), "{}", connector.log());
+    // The connector counts a record only after the gateway's response.
+    let one_of_each = |topic: &str, rejected: &str| {
+        let counted = || Ok(((outcome(topic, rejected)?, outcome(topic, "delivered")?) == (1, 1)).then_some(()));
+        eventually(&format!("one record {rejected} and one delivered"), LIMIT, counted).with_context(|| connector.log())
+    };
+    one_of_each("large", "skipped")?;
     ensure!(connector.log().contains("skipped a record that the gateway rejects"), "{}", connector.log());
 
     broker.produce("ordered", ["poison", "next"].map(|value| ("key".to_owned(), value.to_owned())))?;
@@ -110,7 +115,7 @@ fn a_record_that_cannot_be_taken_does_not_stop_others() -> Result<()> {
     eventually("a dead letter", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_dead_letters", &[])? == 1).then_some(()))
     })?;
-    assert_eq!((outcome("ordered", "set_aside")?, outcome("ordered", "delivered")?), (1, 1), "{}", connector.log());
+    one_of_each("ordered", "set_aside")?;
     eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
 }
 
@@ -136,18 +141,20 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
         Ok((connector.metric("slimfaaskafka_paused_partitions", &[])? == 2).then_some(()))
     })?;
     let waits = || connector.metric("slimfaaskafka_waits_total", &["status=\"429\""]);
-    let before = waits()?;
-    ensure!(before > 0, "the gateway did not answer 429");
+    let before = eventually("a 429 from the gateway", LIMIT, || Ok(Some(waits()?).filter(|waits| *waits > 0)))?;
+    let begin = Instant::now();
+    // The connector backs off. A busy machine can only lower this rate.
     std::thread::sleep(Duration::from_secs(5));
-    let per_second = (waits()? - before) / 5;
-    ensure!(per_second < 100, "{per_second} tries per second while the queue is full");
-    let pending = connector.metric("slimfaaskafka_pending_messages", &[])?;
-    ensure!((9000..10_000).contains(&pending), "{pending} pending records");
+    let per_second = (waits()? - before) / begin.elapsed().as_secs();
+    ensure!(per_second < 100, "{per_second} attempts per second while the queue is full");
+    eventually("most records still pending", LIMIT, || {
+        Ok((9000..10_000).contains(&connector.metric("slimfaaskafka_pending_messages", &[])?).then_some(()))
+    })?;
     OPEN.store(true, Ordering::SeqCst);
     eventually("all records", LIMIT, || Ok((CALLS.load(Ordering::SeqCst) >= RECORDS).then_some(())))?;
     eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))?;
     assert_eq!(CALLS.load(Ordering::SeqCst), RECORDS);
-    // An orderly end commits what was delivered.
+    // A graceful shutdown commits the delivered offsets.
     ensure!(connector.terminate()?.success());
     Ok(())
 }

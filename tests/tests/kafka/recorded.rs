@@ -1,4 +1,4 @@
-//! A gateway with a function that records what it gets, and what follows from these records.
+//! A gateway with a function that logs each record it receives, and the analysis of that log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,14 +8,14 @@ use slimfaas_tests::process::Scratch;
 
 use super::gateway::Gateway;
 
-/// The local function `shop`, asleep at first.
+/// The local function `shop`, initially scaled to zero.
 pub(super) struct RecordingFunction {
     pub(super) gateway: Gateway,
     file: PathBuf,
     _dir: Scratch,
 }
 
-/// What the function got.
+/// Summary of the calls that the function received.
 #[derive(Debug, Default)]
 pub(super) struct Recorded {
     /// Offsets by partition.
@@ -30,13 +30,13 @@ pub(super) struct Recorded {
 }
 
 impl RecordingFunction {
-    /// `millis`: the time that each call takes.
+    /// Starts the gateway. Each call of the function takes `millis` milliseconds.
     pub(super) fn start(millis: u32, annotations: &str) -> Result<Self> {
         let dir = Scratch::new("recorded")?;
         let file = dir.path().join("calls");
-        let (program, path) = (env!("CARGO_BIN_EXE_recorder"), file.display());
+        let (binary, path) = (env!("CARGO_BIN_EXE_recorder"), file.display());
         let gateway = Gateway::local(&format!(
-            "  shop:\n    command: [\"{program}\", \"{path}\", \"{millis}\"]\n    annotations:\n      \
+            "  shop:\n    command: [\"{binary}\", \"{path}\", \"{millis}\"]\n    annotations:\n      \
              SlimFaas/Function: \"true\"\n{annotations}"
         ))?;
         Ok(Self { gateway, file, _dir: dir })
@@ -53,17 +53,17 @@ impl RecordingFunction {
     pub(super) fn recorded(&self) -> Result<Recorded> {
         let text = std::fs::read_to_string(&self.file).unwrap_or_default();
         let mut found = Recorded::default();
-        let (mut elements, mut last_of_key) = (BTreeSet::new(), BTreeMap::new());
+        let (mut request_ids, mut last_of_key) = (BTreeSet::new(), BTreeMap::new());
         for line in text.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [partition, offset, key, element] = fields[..] else { anyhow::bail!("not a record: {line:?}") };
+            let [partition, offset, key, request_id] = fields[..] else { anyhow::bail!("not a record: {line:?}") };
             let (partition, offset) = (partition.parse()?, offset.parse::<i64>().context("an offset")?);
             found.calls += 1;
-            let is_stored_again = element != "-" && !elements.insert(element);
+            let is_redelivery = request_id != "-" && !request_ids.insert(request_id);
             if found.offsets.entry(partition).or_default().insert(offset) {
                 let last = last_of_key.insert(key, offset);
                 found.out_of_order += usize::from(last.is_some_and(|last| last > offset));
-            } else if is_stored_again {
+            } else if is_redelivery {
                 found.redelivered += 1;
             } else {
                 found.sent_again += 1;
@@ -72,7 +72,7 @@ impl RecordingFunction {
         Ok(found)
     }
 
-    /// The number of different records.
+    /// Counts the distinct records received.
     pub(super) fn records(&self) -> Result<usize> {
         Ok(self.recorded()?.offsets.values().map(BTreeSet::len).sum())
     }

@@ -1,8 +1,8 @@
-//! Bindings of the original, which consume nothing: the function is woken and consumes its topic itself.
+//! Bindings as in SlimFaas (.NET), which consume nothing: the function is woken and consumes its topic itself.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::broker::{Broker, Connector};
 use super::client::eventually;
@@ -26,8 +26,11 @@ fn pending_records_wake_their_consumer() -> Result<()> {
     assert_eq!((ready()?, connector.metric("slimfaaskafka_wakeups_total", &[])?), (0, 0));
     broker.produce("orders", (0..5).map(|number| (number.to_string(), "x".to_owned())))?;
     eventually("the function runs", LIMIT, || Ok((ready()? == 1).then_some(())))?;
-    assert_eq!(connector.metric("slimfaaskafka_pending_messages", &["function=\"shop\""])?, 5);
-    ensure!(connector.metric("slimfaaskafka_wakeups_total", &["reason=\"pending\""])? > 0);
+    eventually("a wake for five pending records", LIMIT, || {
+        let pending = connector.metric("slimfaaskafka_pending_messages", &["function=\"shop\""])?;
+        let wakeups = connector.metric("slimfaaskafka_wakeups_total", &["reason=\"pending\""])?;
+        Ok((pending == 5 && wakeups > 0).then_some(()))
+    })?;
     assert_eq!(function.calls()?, 0, "the connector consumes nothing");
 
     // The function's own consumer, which catches up.

@@ -6,14 +6,14 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// Dropping the actor kills its process.
+/// A `kernel-actor` process, which is killed on drop.
 pub(crate) struct Actor {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
-/// What the kernel said of a caller: identity, verdict, namespace, flags.
+/// A connection's caller as the kernel reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) identity: u32,
@@ -28,15 +28,15 @@ impl Actor {
         Self::start_at(Path::new(&format!("/run/netns/{namespace}")), cgroup)
     }
 
-    /// `network`: the file of a network namespace.
+    /// Starts an actor in `cgroup` and in the network namespace of the file `network`.
     pub(crate) fn start_at(network: &Path, cgroup: &Path) -> Result<Self> {
         // Not "ip netns exec", which mounts a /sys without cgroups.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", network.display())).arg(env!("CARGO_BIN_EXE_kernel-actor")).arg(cgroup);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start an actor")?;
-        let input = child.stdin.take().context("it has an input")?;
-        let output = BufReader::new(child.stdout.take().context("it has an output")?);
+        let input = child.stdin.take().context("stdin is piped")?;
+        let output = BufReader::new(child.stdout.take().context("stdout is piped")?);
         let mut actor = Self { child, input, output };
         ensure!(actor.read()? == "ready", "the actor does not start");
         Ok(actor)
@@ -88,7 +88,7 @@ fn parse(answer: &str) -> Result<Caller> {
 
 impl Drop for Actor {
     fn drop(&mut self) {
-        // It may have ended by itself, which is all that we want.
+        // The process may have exited already.
         let _ended = self.child.kill();
         let _reaped = self.child.wait();
     }

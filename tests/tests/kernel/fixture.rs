@@ -1,4 +1,4 @@
-//! Where a kernel test happens: nodes, which are cgroups with programs and maps of their own, and their pods.
+//! Simulated nodes, which are cgroups with their own eBPF programs and maps, and their pods.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
-use slimfaas_agent::capabilities::facts::Facts;
+use slimfaas_agent::AgentPaths;
 use slimfaas_agent::desired::MapContents;
 use slimfaas_agent::kernel::{Kernel, LoadOptions};
 use slimfaas_agent::pins::Pins;
@@ -19,9 +19,9 @@ use slimfaas_tests::require::skip_or_fail;
 use super::actor::Actor;
 use super::network::Network;
 
-/// The object that `cargo xtask build-ebpf` made; `cargo xtask test` sets it.
+/// Environment variable with the path of the eBPF object file; `cargo xtask test` sets it.
 const PROGRAMS: &str = "SLIMFAAS_PROGRAMS";
-/// Says why there is none.
+/// Environment variable with the reason why the object file could not be built.
 const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
 
 pub(crate) const KEY: Key = Key::from_secret([7; 16]);
@@ -29,7 +29,7 @@ pub(crate) const OTHER_KEY: Key = Key::from_secret([8; 16]);
 pub(crate) const SHOP: NamespaceId = NamespaceId(70);
 pub(crate) const BANK: NamespaceId = NamespaceId(71);
 
-/// Keys of which only the current one is there.
+/// Returns a key set without a previous or next key.
 pub(crate) fn only(current: Key) -> TagKeys {
     TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() }
 }
@@ -50,12 +50,12 @@ pub(crate) struct Node {
 }
 
 /// A pod's cgroup.
-pub(crate) struct Pod {
+pub(crate) struct TestPod {
     pub(crate) cgroup: PathBuf,
     pub(crate) id: u64,
 }
 
-/// Runs a test where it can run, and says so where it cannot.
+/// Runs `test` with a new fixture, or reports why this machine cannot.
 #[track_caller]
 pub(crate) fn with_fixture(name: &str, test: impl FnOnce(&Fixture) -> Result<()>) {
     match Fixture::new(name) {
@@ -71,11 +71,10 @@ impl Fixture {
         if let Ok(reason) = std::env::var(NO_PROGRAMS) {
             bail!("{reason}");
         }
-        let unset = || format!("{PROGRAMS} names no object of eBPF programs: cargo xtask test kernel builds one");
+        let unset = || format!("{PROGRAMS} names no eBPF object file: cargo xtask test kernel builds one");
         let object = std::env::var_os(PROGRAMS).with_context(unset)?;
         let object = fs::read(&object).with_context(|| format!("cannot read {}", object.display()))?;
-        let facts = Facts::read(Path::new("/"));
-        let root = facts.cgroup_roots.first().context("cgroup v2 is not mounted")?;
+        let root = AgentPaths::find_cgroups()?;
         let unique = format!("sf{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let cgroup = root.join(format!("slimfaas-test-{unique}-{name}"));
         fs::create_dir(&cgroup).with_context(|| format!("cannot create {}", cgroup.display()))?;
@@ -85,19 +84,19 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// A network namespace; the name need only be unique in the test.
+    /// Creates a network namespace; the name need only be unique within the test.
     pub(crate) fn network(&self, name: &str) -> Result<Network> {
         Network::new(format!("{}-{name}", self.unique))
     }
 
-    /// A cgroup for programs of other owners.
+    /// Creates a cgroup without eBPF programs, for an agent process to attach to.
     pub(crate) fn cgroup(&self, name: &str) -> Result<PathBuf> {
         let path = self.cgroup.join(name);
         fs::create_dir_all(&path)?;
         Ok(path)
     }
 
-    /// A node whose programs are attached and whose tags have [`KEY`].
+    /// Creates a node whose programs are attached and sign tags with [`KEY`].
     pub(crate) fn node(&self, name: &str) -> Result<Node> {
         let mut node = self.bare_node(name, None)?;
         node.kernel.attach(&node.root, &node.guarded)?;
@@ -105,7 +104,7 @@ impl Fixture {
         Ok(node)
     }
 
-    /// A node whose programs are loaded and nothing else.
+    /// Creates a node whose programs are loaded but not attached.
     pub(crate) fn bare_node(&self, name: &str, pins: Option<Pins>) -> Result<Node> {
         let root = self.cgroup.join(name);
         for dir in ["system", "pods"] {
@@ -124,12 +123,12 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // Nothing of a test depends on it, and a second panic would hide the first.
+        // Cleanup is best effort: a second panic would hide the first.
         let _left_behind = remove_cgroup(&self.cgroup);
     }
 }
 
-/// Bottom up: the files of a cgroup's directory cannot be removed, only the directory.
+/// Removes a cgroup tree bottom-up: only its directories can be removed, not their files.
 fn remove_cgroup(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -149,12 +148,12 @@ impl Node {
         &self.root
     }
 
-    /// Where processes are that are in no pod.
+    /// Returns the cgroup for processes outside of pods.
     pub(crate) fn system(&self) -> PathBuf {
         self.root.join("system")
     }
 
-    /// Brings the maps to another state.
+    /// Applies `change` to the eBPF maps.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut MapContents)) -> Result<()> {
         let mut wanted = self.state.clone();
         change(&mut wanted);
@@ -163,17 +162,17 @@ impl Node {
         Ok(())
     }
 
-    /// A pod's cgroup that no agent knows of.
-    pub(crate) fn unknown_pod(&self, name: &str) -> Result<Pod> {
-        // As below a real one: processes are in the containers' cgroups.
+    /// Creates the cgroup of a pod that has no identity.
+    pub(crate) fn unknown_pod(&self, name: &str) -> Result<TestPod> {
+        // As in a real pod, processes are in the containers' cgroups.
         let pod = self.root.join("pods").join(name);
         let cgroup = pod.join("container");
         fs::create_dir_all(&cgroup)?;
-        Ok(Pod { id: id(&pod), cgroup })
+        Ok(TestPod { id: id(&pod), cgroup })
     }
 
-    /// A pod of a workload.
-    pub(crate) fn pod(&mut self, name: &str, identity: Identity) -> Result<Pod> {
+    /// Creates the cgroup of a pod with `identity`.
+    pub(crate) fn pod(&mut self, name: &str, identity: Identity) -> Result<TestPod> {
         let pod = self.unknown_pod(name)?;
         self.change(|state| _ = state.cgroups.insert(pod.id, identity))?;
         Ok(pod)
@@ -184,7 +183,7 @@ impl Node {
     }
 
     /// Guards a pod's port for a function of this namespace.
-    pub(crate) fn guard(&mut self, pod: &Pod, port: u16, namespace: NamespaceId, flags: GuardFlags) -> Result<()> {
+    pub(crate) fn guard(&mut self, pod: &TestPod, port: u16, namespace: NamespaceId, flags: GuardFlags) -> Result<()> {
         let key = GuardKey { cgroup: pod.id, port, reserved_a: 0, reserved_b: 0 };
         let guard = GuardEntry { function: FUNCTION, namespace, flags };
         self.change(|state| _ = state.guards.insert(key, guard))?;
@@ -197,7 +196,7 @@ impl Node {
 /// The workload of guarded functions.
 pub(crate) const FUNCTION: Identity = Identity(500);
 
-impl Pod {
+impl TestPod {
     pub(crate) fn actor(&self, network: &Network) -> Result<Actor> {
         Actor::start(&network.name, &self.cgroup)
     }

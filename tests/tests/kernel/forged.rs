@@ -1,4 +1,4 @@
-//! What a pod that may send raw packets can do, and what it cannot.
+//! A pod with raw sockets cannot forge an identity.
 
 use anyhow::Result;
 use slimfaas_ebpf::contract::{Counter, GuardFlags, Identity, IdentityFlags, Verdict};
@@ -13,18 +13,18 @@ const WEB: Identity = Identity(300);
 const SERVER: Identity = Identity(301);
 const ISN: u32 = 0x0A0B_0C0D;
 
-struct Scene {
+struct ForgerySetup {
     _network: Network,
     server: Actor,
     node: super::fixture::Node,
-    pod: super::fixture::Pod,
+    pod: super::fixture::TestPod,
     attacker: Actor,
     port: u16,
     next_port: u16,
 }
 
 /// The attacker is outside all nodes, so no program tags its packets.
-fn scene(fixture: &Fixture) -> Result<Scene> {
+fn setup(fixture: &Fixture) -> Result<ForgerySetup> {
     let network = fixture.network("n")?;
     let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
@@ -36,11 +36,11 @@ fn scene(fixture: &Fixture) -> Result<Scene> {
         .rules("table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}")?;
     let elsewhere = fixture.bare_node("elsewhere", None)?;
     let attacker = Actor::start(&network.name, &elsewhere.system())?;
-    Ok(Scene { _network: network, server, node, pod, attacker, port, next_port: 50_000 })
+    Ok(ForgerySetup { _network: network, server, node, pod, attacker, port, next_port: 50_000 })
 }
 
-impl Scene {
-    /// Opens a connection with this option in the SYN; whether it was answered.
+impl ForgerySetup {
+    /// Sends a SYN with this TCP option. Returns `answered` or `ignored`.
     fn forge(&mut self, isn: u32, option: &[u8]) -> Result<String> {
         self.next_port += 1;
         let option = if option.is_empty() { "-".to_owned() } else { to_hex(option) };
@@ -56,59 +56,59 @@ impl Scene {
 }
 
 #[test]
-fn a_tag_is_worth_nothing_without_the_key() {
-    with_fixture("a_tag_is_worth_nothing_without_the_key", |fixture| {
-        let mut scene = scene(fixture)?;
+fn rejects_tags_with_invalid_signatures() {
+    with_fixture("rejects_tags_with_invalid_signatures", |fixture| {
+        let mut setup = setup(fixture)?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
-        scene.check(ISN, &[], Identity::NONE, Verdict::Untagged);
-        // So the connections made here are such as can be believed.
-        scene.check(ISN, &good, WEB, Verdict::Known);
+        setup.check(ISN, &[], Identity::NONE, Verdict::Untagged);
+        // Control: a handcrafted connection with a valid tag is accepted.
+        setup.check(ISN, &good, WEB, Verdict::Known);
         let mut flipped = good;
         flipped[15] ^= 1;
-        scene.check(ISN, &flipped, WEB, Verdict::Forged);
+        setup.check(ISN, &flipped, WEB, Verdict::Forged);
         let mut renamed = good;
         renamed[7] ^= 1;
-        scene.check(ISN, &renamed, Identity(WEB.0 ^ 1), Verdict::Forged);
-        scene.check(ISN, &Tag::sign(WEB, ISN, OTHER_KEY).encode(), WEB, Verdict::Forged);
+        setup.check(ISN, &renamed, Identity(WEB.0 ^ 1), Verdict::Forged);
+        setup.check(ISN, &Tag::sign(WEB, ISN, OTHER_KEY).encode(), WEB, Verdict::Forged);
         // Replayed under another initial sequence number.
-        scene.check(ISN + 1, &good, WEB, Verdict::Forged);
+        setup.check(ISN + 1, &good, WEB, Verdict::Forged);
         // A valid signature for "no identity".
-        scene.check(ISN, &Tag::sign(Identity::NONE, ISN, KEY).encode(), Identity::NONE, Verdict::Forged);
-        assert_eq!(scene.node.kernel.counters()?.counted[&Counter::TagForged], 5);
+        setup.check(ISN, &Tag::sign(Identity::NONE, ISN, KEY).encode(), Identity::NONE, Verdict::Forged);
+        assert_eq!(setup.node.kernel.counters()?.counted[&Counter::TagForged], 5);
         Ok(())
     });
 }
 
 #[test]
-fn an_option_of_another_form_is_no_tag() {
-    with_fixture("an_option_of_another_form_is_no_tag", |fixture| {
-        let mut scene = scene(fixture)?;
+fn rejects_malformed_tag_options() {
+    with_fixture("rejects_malformed_tag_options", |fixture| {
+        let mut setup = setup(fixture)?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
-        // Cut short, drawn out, another experiment, and behind the end of the list.
+        // Too short, too long, another experiment ID, and after the end of the option list.
         let short = [&[254, 12], &good[2..12]].concat();
         let long = [&[254, 20], &good[2..], &[0; 4]].concat();
         let mut other = good;
         other[3] ^= 1;
-        scene.check(ISN, &short, Identity::NONE, Verdict::Forged);
-        scene.check(ISN, &long, Identity::NONE, Verdict::Forged);
-        scene.check(ISN, &other, Identity::NONE, Verdict::Untagged);
-        scene.check(ISN, &[&[0][..], &good].concat(), Identity::NONE, Verdict::Untagged);
-        // Of two the first counts.
+        setup.check(ISN, &short, Identity::NONE, Verdict::Forged);
+        setup.check(ISN, &long, Identity::NONE, Verdict::Forged);
+        setup.check(ISN, &other, Identity::NONE, Verdict::Untagged);
+        setup.check(ISN, &[&[0][..], &good].concat(), Identity::NONE, Verdict::Untagged);
+        // The first of two tags counts.
         let strange = Tag::sign(SERVER, ISN, OTHER_KEY).encode();
-        scene.check(ISN, &[&strange[..], &good].concat(), SERVER, Verdict::Forged);
-        scene.check(ISN, &[&good[..], &strange].concat(), WEB, Verdict::Known);
+        setup.check(ISN, &[&strange[..], &good].concat(), SERVER, Verdict::Forged);
+        setup.check(ISN, &[&good[..], &strange].concat(), WEB, Verdict::Known);
         Ok(())
     });
 }
 
-/// The guard reads the same packets with its own eyes, and comes to the same answers.
+/// The guard parses packets separately, and must reach the same verdicts.
 #[test]
 fn the_guard_drops_forgeries() {
     with_fixture("the_guard_drops_forgeries", |fixture| {
-        let mut scene = scene(fixture)?;
-        let pod = scene.node.unknown_pod("server")?;
-        assert_eq!(pod.id, scene.pod.id);
-        scene.node.guard(&pod, scene.port, SHOP, GuardFlags(0))?;
+        let mut setup = setup(fixture)?;
+        let pod = setup.node.unknown_pod("server")?;
+        assert_eq!(pod.id, setup.pod.id);
+        setup.node.guard(&pod, setup.port, SHOP, GuardFlags(0))?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
         let strange = Tag::sign(WEB, ISN, OTHER_KEY).encode();
         let short = [&[254, 12], &good[2..12]].concat();
@@ -126,7 +126,7 @@ fn the_guard_drops_forgeries() {
             (ISN, &[&strange[..], &good].concat(), "ignored"),
             (ISN, &[&good[..], &strange].concat(), "answered"),
         ] {
-            assert_eq!(scene.forge(isn, option)?, expected, "{isn} {option:?}");
+            assert_eq!(setup.forge(isn, option)?, expected, "{isn} {option:?}");
         }
         Ok(())
     });

@@ -1,4 +1,4 @@
-//! Going round the gateway: SYNs to a guarded port.
+//! Connections that bypass the gateway and go to a guarded port.
 
 use anyhow::Result;
 use slimfaas_ebpf::contract::{ExclusionKey, GuardFlags, Identity, IdentityFlags};
@@ -11,12 +11,12 @@ use super::network::Network;
 const GATEWAY: Identity = Identity(200);
 const WEB: Identity = Identity(201);
 const THIEF: Identity = Identity(202);
-const SHADY: Identity = Identity(203);
+const UNTRUSTED: Identity = Identity(203);
 const TRACKER: Identity = Identity(204);
 const AGENT: Identity = Identity(205);
 
 /// The node of a function, which knows all identities, and the node of its callers.
-struct Scene {
+struct GuardSetup {
     network: Network,
     callers: Node,
     functions: Node,
@@ -24,7 +24,7 @@ struct Scene {
     port: u16,
 }
 
-fn scene(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<Scene> {
+fn setup(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<GuardSetup> {
     let network = fixture.network("n")?;
     let (callers, mut functions) = (fixture.node("callers")?, fixture.node("functions")?);
     for (identity, namespace, flags) in [
@@ -32,7 +32,7 @@ fn scene(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<Scene> {
         (AGENT, BANK, IdentityFlags::AGENT),
         (WEB, SHOP, IdentityFlags(0)),
         (THIEF, BANK, IdentityFlags(0)),
-        (SHADY, SHOP, IdentityFlags::UNTRUSTED),
+        (UNTRUSTED, SHOP, IdentityFlags::UNTRUSTED),
         (TRACKER, SHOP, IdentityFlags(0)),
         (FUNCTION, SHOP, IdentityFlags(0)),
     ] {
@@ -43,10 +43,10 @@ fn scene(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<Scene> {
     let mut function = pod.actor(&network)?;
     let port = function.send(&format!("listen {bind}:0"))?.parse()?;
     functions.guard(&pod, port, SHOP, flags)?;
-    Ok(Scene { network, callers, functions, function, port })
+    Ok(GuardSetup { network, callers, functions, function, port })
 }
 
-impl Scene {
+impl GuardSetup {
     fn caller(&mut self, identity: Option<Identity>) -> Result<Actor> {
         match identity {
             Some(Identity::NODE) => Actor::start(&self.network.name, &self.callers.system()),
@@ -63,8 +63,8 @@ impl Scene {
         let answer = caller.send(&format!("connect {host}:{}", self.port))?;
         assert_eq!(answer, expected, "{identity:?} {host} {outcome:?}");
         let counted = self.functions.kernel.counters()?.outcomes[&outcome] - before;
-        // A dropped SYN is retransmitted after a second.
-        assert!(counted == 1 || !outcome.allows() && counted == 2, "{identity:?} {host} {outcome:?} {counted}");
+        // A dropped SYN is retransmitted until the caller times out.
+        assert!(counted == 1 || !outcome.allows() && counted > 1, "{identity:?} {host} {outcome:?} {counted}");
         if outcome.allows() {
             self.function.accept()?;
         }
@@ -73,9 +73,9 @@ impl Scene {
 }
 
 #[test]
-fn only_who_may_call_gets_through() {
-    with_fixture("only_who_may_call_gets_through", |fixture| {
-        let mut scene = scene(fixture, "[::]", GuardFlags(0))?;
+fn admits_only_authorized_callers() {
+    with_fixture("admits_only_authorized_callers", |fixture| {
+        let mut setup = setup(fixture, "[::]", GuardFlags(0))?;
         for host in ["127.0.0.1", "[::1]"] {
             for (identity, outcome) in [
                 (Some(GATEWAY), GuardOutcome::Gateway),
@@ -84,14 +84,14 @@ fn only_who_may_call_gets_through() {
                 (None, GuardOutcome::Untagged),
                 (Some(Identity(999)), GuardOutcome::Foreign),
                 (Some(THIEF), GuardOutcome::OtherNamespace),
-                (Some(SHADY), GuardOutcome::Untrusted),
+                (Some(UNTRUSTED), GuardOutcome::Untrusted),
                 (Some(TRACKER), GuardOutcome::Excluded),
             ] {
-                scene.check(identity, host, outcome)?;
+                setup.check(identity, host, outcome)?;
             }
-            scene.callers.change(|state| state.keys = only(OTHER_KEY))?;
-            scene.check(Some(GATEWAY), host, GuardOutcome::Forged)?;
-            scene.callers.change(|state| state.keys = only(super::fixture::KEY))?;
+            setup.callers.change(|state| state.keys = only(OTHER_KEY))?;
+            setup.check(Some(GATEWAY), host, GuardOutcome::Forged)?;
+            setup.callers.change(|state| state.keys = only(super::fixture::KEY))?;
         }
         Ok(())
     });
@@ -100,25 +100,25 @@ fn only_who_may_call_gets_through() {
 #[test]
 fn the_peer_port_is_for_gateways_and_agents() {
     with_fixture("the_peer_port_is_for_gateways_and_agents", |fixture| {
-        let mut scene = scene(fixture, "127.0.0.1", GuardFlags::PEER_PORT)?;
-        scene.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
-        scene.check(Some(AGENT), "127.0.0.1", GuardOutcome::Agent)?;
-        scene.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAPeer)?;
-        scene.check(Some(Identity::NODE), "127.0.0.1", GuardOutcome::NotAPeer)?;
-        scene.check(None, "127.0.0.1", GuardOutcome::Untagged)
+        let mut setup = setup(fixture, "127.0.0.1", GuardFlags::PEER_PORT)?;
+        setup.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
+        setup.check(Some(AGENT), "127.0.0.1", GuardOutcome::Agent)?;
+        setup.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAPeer)?;
+        setup.check(Some(Identity::NODE), "127.0.0.1", GuardOutcome::NotAPeer)?;
+        setup.check(None, "127.0.0.1", GuardOutcome::Untagged)
     });
 }
 
-/// `SlimFaas/DirectAccess: Guarded`: not even neighbours go round the gateway.
+/// `SlimFaas/DirectAccess: Guarded` keeps even pods of the same namespace from bypassing the gateway.
 #[test]
 fn a_guarded_function_is_for_gateways_and_probes() {
     with_fixture("a_guarded_function_is_for_gateways_and_probes", |fixture| {
-        let mut scene = scene(fixture, "127.0.0.1", GuardFlags::GATEWAYS_ONLY)?;
-        scene.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
-        scene.check(Some(Identity::NODE), "127.0.0.1", GuardOutcome::Node)?;
-        scene.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAGateway)?;
-        scene.check(Some(Identity(999)), "127.0.0.1", GuardOutcome::Foreign)?;
-        scene.check(None, "127.0.0.1", GuardOutcome::Untagged)
+        let mut setup = setup(fixture, "127.0.0.1", GuardFlags::GATEWAYS_ONLY)?;
+        setup.check(Some(GATEWAY), "127.0.0.1", GuardOutcome::Gateway)?;
+        setup.check(Some(Identity::NODE), "127.0.0.1", GuardOutcome::Node)?;
+        setup.check(Some(WEB), "127.0.0.1", GuardOutcome::NotAGateway)?;
+        setup.check(Some(Identity(999)), "127.0.0.1", GuardOutcome::Foreign)?;
+        setup.check(None, "127.0.0.1", GuardOutcome::Untagged)
     });
 }
 
@@ -126,35 +126,35 @@ fn a_guarded_function_is_for_gateways_and_probes() {
 #[test]
 fn only_the_port_of_the_pod_is_guarded() {
     with_fixture("only_the_port_of_the_pod_is_guarded", |fixture| {
-        let mut scene = scene(fixture, "127.0.0.1", GuardFlags(0))?;
-        let mut unknown = scene.caller(None)?;
-        let open = scene.function.send("listen 127.0.0.1:0")?;
+        let mut setup = setup(fixture, "127.0.0.1", GuardFlags(0))?;
+        let mut unknown = setup.caller(None)?;
+        let open = setup.function.send("listen 127.0.0.1:0")?;
         assert_eq!(unknown.send(&format!("connect 127.0.0.1:{open}"))?, "connected");
-        let mut other = scene.functions.pod("other", WEB)?.actor(&scene.network)?;
-        other.send(&format!("listen 127.0.0.2:{}", scene.port))?;
-        assert_eq!(unknown.send(&format!("connect 127.0.0.2:{}", scene.port))?, "connected");
+        let mut other = setup.functions.pod("other", WEB)?.actor(&setup.network)?;
+        other.send(&format!("listen 127.0.0.2:{}", setup.port))?;
+        assert_eq!(unknown.send(&format!("connect 127.0.0.2:{}", setup.port))?, "connected");
         Ok(())
     });
 }
 
 /// Revoking access rejects new connections; established ones continue.
 #[test]
-fn a_right_that_ends_closes_the_door_behind_open_connections() {
-    with_fixture("a_right_that_ends", |fixture| {
-        let mut scene = scene(fixture, "127.0.0.1", GuardFlags(0))?;
-        let mut web = scene.caller(Some(WEB))?;
-        let address = format!("127.0.0.1:{}", scene.port);
+fn revocation_rejects_only_new_connections() {
+    with_fixture("revocation_rejects_only_new_connections", |fixture| {
+        let mut setup = setup(fixture, "127.0.0.1", GuardFlags(0))?;
+        let mut web = setup.caller(Some(WEB))?;
+        let address = format!("127.0.0.1:{}", setup.port);
         assert_eq!(web.send(&format!("connect {address}"))?, "connected");
-        scene.function.accept()?;
-        scene.functions.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
+        setup.function.accept()?;
+        setup.functions.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
         assert_eq!(web.send(&format!("connect {address}"))?, "ignored");
-        scene.functions.know(WEB, SHOP, IdentityFlags(0))?;
+        setup.functions.know(WEB, SHOP, IdentityFlags(0))?;
         assert_eq!(web.send(&format!("connect {address}"))?, "connected");
         // Another exchange on the first connection: the last one opened is not accepted yet.
-        scene.functions.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
-        scene.function.accept()?;
+        setup.functions.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
+        setup.function.accept()?;
         web.begin("exchange")?;
-        assert_eq!(scene.function.send("echo")?, "echoed");
+        assert_eq!(setup.function.send("echo")?, "echoed");
         assert_eq!(web.read()?, "exchanged");
         Ok(())
     });

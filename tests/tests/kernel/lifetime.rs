@@ -9,12 +9,12 @@ use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags, Verdict};
 use slimfaas_tests::process::Scratch;
 
 use super::actor::Actor;
-use super::fixture::{KEY, Pod, SHOP, only, with_fixture};
+use super::fixture::{KEY, SHOP, TestPod, only, with_fixture};
 
 const WEB: Identity = Identity(400);
 const SERVER: Identity = Identity(401);
 
-/// A bpffs of the test alone.
+/// A private bpffs mount, which is unmounted on drop.
 pub(crate) struct Bpffs {
     dir: Scratch,
 }
@@ -34,12 +34,12 @@ impl Bpffs {
 
 impl Drop for Bpffs {
     fn drop(&mut self) {
-        // Nothing of a test depends on it, and a second panic would hide the first.
+        // Cleanup is best effort: a second panic would hide the first.
         let _left_behind = rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH);
     }
 }
 
-/// Programs that are attached to a cgroup itself, by what the kernel says.
+/// Counts the eBPF programs that are attached directly to a cgroup.
 fn attached(cgroup: &Path) -> Result<usize> {
     Ok(attached_programs(cgroup)?)
 }
@@ -98,8 +98,8 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
 }
 
 #[test]
-fn without_pins_it_ends_with_the_agent() {
-    with_fixture("without_pins_it_ends_with_the_agent", |fixture| {
+fn unpinned_programs_detach_when_the_agent_exits() {
+    with_fixture("unpinned_programs_detach_when_the_agent_exits", |fixture| {
         let mut node = fixture.node("node")?;
         let root = node.root().to_owned();
         let pod = node.pod("server", SERVER)?;
@@ -112,18 +112,18 @@ fn without_pins_it_ends_with_the_agent() {
     });
 }
 
-/// A pod pays for the guard while it has a guarded port, and one that has gone is no error.
+/// The guard is attached to a pod only while it has a guarded port. A deleted pod is not an error.
 #[test]
-fn the_guard_comes_to_a_pod_and_leaves_it() {
-    with_fixture("the_guard_comes_to_a_pod", |fixture| {
+fn attaches_and_detaches_the_guard_per_pod() {
+    with_fixture("attaches_and_detaches_the_guard_per_pod", |fixture| {
         let bpffs = Bpffs::mount()?;
         for pins in [None, Some(Pins::new(&bpffs.pins()))] {
             let name = if pins.is_some() { "pinned" } else { "held" };
             let mut node = fixture.bare_node(name, pins)?;
             let (one, two) = (node.pod("one", SERVER)?, node.pod("two", SERVER)?);
-            let dir = |pod: &Pod| pod.cgroup.parent().expect("a pod's cgroup").to_owned();
+            let dir = |pod: &TestPod| pod.cgroup.parent().expect("a pod's cgroup").to_owned();
             let (first, second) = (dir(&one), dir(&two));
-            let mut guard = |pods: &[(&Pod, &Path)]| {
+            let mut guard = |pods: &[(&TestPod, &Path)]| {
                 node.kernel.guard(&pods.iter().map(|(pod, path)| (pod.id, path.to_path_buf())).collect())
             };
             guard(&[(&one, &first), (&two, &second)])?;
@@ -142,10 +142,10 @@ fn the_guard_comes_to_a_pod_and_leaves_it() {
     });
 }
 
-/// A start that fails changes nothing: else one that is tried again and again would heap up guards.
+/// A failed start changes nothing; otherwise a crash loop would accumulate guards.
 #[test]
-fn a_start_that_fails_leaves_what_was_there() {
-    with_fixture("a_start_that_fails", |fixture| {
+fn a_failed_start_keeps_attached_programs() {
+    with_fixture("a_failed_start_keeps_attached_programs", |fixture| {
         let bpffs = Bpffs::mount()?;
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let root = node.root().to_owned();

@@ -1,11 +1,11 @@
-//! Network namespaces of a test alone, and cables between them.
+//! Private network namespaces, and veth pairs between them.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// Dropping it removes it, with the ends of cables in it.
+/// A network namespace, which is deleted with its interfaces on drop.
 pub(crate) struct Network {
     pub(crate) name: String,
 }
@@ -18,7 +18,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Runs a program in it.
+    /// Runs a command in the namespace.
     pub(crate) fn run(&self, command: &[&str]) -> Result<()> {
         run(&[&["ip", "netns", "exec", &self.name], command].concat(), "")
     }
@@ -28,9 +28,9 @@ impl Network {
         run(&["ip", "netns", "exec", &self.name, "nft", "-f", "-"], rules)
     }
 
-    /// Lays a cable to another one; each end gets its addresses, with the length of the prefix.
-    pub(crate) fn connect(&self, cable: &str, own: &[&str], other: &Self, others: &[&str]) -> Result<()> {
-        let (near, far) = (format!("{cable}0"), format!("{cable}1"));
+    /// Connects this namespace to `other` with a veth pair. The addresses of both ends are in CIDR notation.
+    pub(crate) fn connect(&self, veth: &str, own: &[&str], other: &Self, others: &[&str]) -> Result<()> {
+        let (near, far) = (format!("{veth}0"), format!("{veth}1"));
         run(
             &["ip", "link", "add", &near, "netns", &self.name, "type", "veth", "peer", &far, "netns", &other.name],
             "",
@@ -54,7 +54,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Nothing of a test depends on it, and a second panic would hide the first.
+        // Cleanup is best effort: a second panic would hide the first.
         let _left_behind = run(&["ip", "netns", "delete", &self.name], "");
     }
 }
@@ -66,9 +66,9 @@ fn run(command: &[&str], input: &str) -> Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot run {}", command[0]))?;
-    child.stdin.take().context("it has an input")?.write_all(input.as_bytes())?;
+    child.stdin.take().context("stdin is piped")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{} failed: {said}", command.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{} failed: {stderr}", command.join(" "));
     Ok(())
 }

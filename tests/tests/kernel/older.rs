@@ -1,5 +1,5 @@
-//! The verifiers of older kernels, asked by booting them in an emulator: what one version takes, another may find too
-//! large or too unclear.
+//! Boots each supported long-term kernel in an emulator and loads all eBPF programs, including the one for freezing.
+//! A program that one verifier accepts may be too complex for another.
 
 use std::path::{Path, PathBuf};
 
@@ -7,34 +7,54 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::emulator::{self, Machine};
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
-use slimfaas_tests::tools::{agent_binary, kernels};
+use slimfaas_tests::tools::agent_binary;
+
+/// A tenth of the instructions that a verifier processes before it rejects a program.
+const PROCESSED_MAX: u32 = 100_000;
 
 #[test]
-fn older_kernels_take_the_programs() {
-    let found = emulator::check().and_then(|()| Ok((programs()?, kernels()?)));
-    match found {
-        Ok((object, kernels)) => boot_all(&object, &kernels).unwrap_or_else(|error| panic!("{error:#}")),
-        Err(reason) => skip_or_fail("kernel", "older_kernels_take_the_programs", format!("{reason:#}")),
+fn linux_5_10_accepts_the_programs() {
+    check("5.10");
+}
+
+#[test]
+fn linux_6_1_accepts_the_programs() {
+    check("6.1");
+}
+
+#[test]
+fn linux_6_12_accepts_the_programs() {
+    check("6.12");
+}
+
+#[test]
+fn linux_6_18_accepts_the_programs() {
+    check("6.18");
+}
+
+fn check(version: &str) {
+    match emulator::kernel(version).and_then(|kernel| Ok((object_file()?, kernel))) {
+        Ok((object, kernel)) => verify(&object, &kernel).unwrap_or_else(|error| panic!("{error:#}")),
+        Err(reason) => skip_or_fail("kernel", &format!("Linux {version}"), format!("{reason:#}")),
     }
 }
 
-fn programs() -> Result<PathBuf> {
+fn object_file() -> Result<PathBuf> {
     let object = std::env::var_os("SLIMFAAS_PROGRAMS");
-    object.map(PathBuf::from).context("there is no object of eBPF programs: cargo xtask test kernel builds one")
+    object.map(PathBuf::from).context("there is no eBPF object file: cargo xtask test kernel builds one")
 }
 
-fn boot_all(object: &Path, kernels: &[PathBuf]) -> Result<()> {
+fn verify(object: &Path, kernel: &Path) -> Result<()> {
     let machine = Machine::new()?;
-    machine.add_program(&agent_binary()?, "slimfaas-agent")?;
+    machine.add_binary(&agent_binary()?, "slimfaas-agent")?;
     machine.add(object, "slimfaas-programs.o")?;
-    for kernel in kernels {
-        // In the emulator, these need minutes for the program that freezing needs.
-        let is_slow = ["vmlinuz-5.10.", "vmlinuz-6.1."].iter().any(|name| kernel.to_string_lossy().contains(name));
-        let options = if is_slow { "" } else { "--freezing" };
-        let said = machine.boot(kernel, &format!("/bin/slimfaas-agent verify {options}\necho verified: $?"))?;
-        ensure!(said.contains("verified: 0"), "{}: {said}", kernel.display());
-        let guard = said.lines().find(|line| line.starts_with("guard_ingress")).unwrap_or_default();
-        report::line(format_args!("{}: {}", kernel.display(), guard.trim_end()));
+    let console = machine.boot(kernel, "/bin/slimfaas-agent verify --freezing\necho verified: $?")?;
+    ensure!(console.contains("verified: 0"), "{}: {console}", kernel.display());
+    for line in console.lines().filter(|line| line.starts_with("guard_ingress") || line.starts_with("count_arrivals")) {
+        report::line(format_args!("{}: {}", kernel.display(), line.trim_end()));
+        // Linux 5.10 does not report the number.
+        let processed = line.split_whitespace().next_back().and_then(|count| count.parse::<u32>().ok());
+        ensure!(processed.is_none_or(|count| count < PROCESSED_MAX), "too complex for the verifier: {line}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The memory of frozen pods is paged out, as on nodes with cgroup v2 alone: in an emulator, since this machine's memory
+//! The memory of frozen pods is paged out, on an emulated node with only cgroup v2, since this machine's memory
 //! controller may be of version 1.
 
 use std::path::Path;
@@ -7,9 +7,8 @@ use anyhow::{Context, Result, ensure};
 use slimfaas_tests::emulator::{self, Machine};
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
-use slimfaas_tests::tools::kernels;
 
-/// Compressed memory as swap space, and a pod with one container.
+/// Script that sets up zram as swap space and runs `pager` on a pod with one container.
 const SCRIPT: &str = "set -e
 for module in lz4_compress lz4hc_compress zsmalloc zram; do
   if [ -e /bin/$module.ko ]; then /bin/busybox insmod /bin/$module.ko; fi
@@ -28,17 +27,16 @@ echo 0 > /sys/fs/cgroup/pod/container/memory.swap.max
 
 #[test]
 fn the_memory_of_a_frozen_container_is_paged_out() {
-    match emulator::check().and_then(|()| kernels()) {
-        // Older ones cannot reclaim the memory of one cgroup.
-        Ok(kernels) => page_out(kernels.last().expect("there is one")).unwrap_or_else(|error| panic!("{error:#}")),
+    match emulator::kernel("6.18") {
+        Ok(kernel) => page_out(&kernel).unwrap_or_else(|error| panic!("{error:#}")),
         Err(reason) => skip_or_fail("kernel", "the_memory_of_a_frozen_container", format!("{reason:#}")),
     }
 }
 
 fn page_out(kernel: &Path) -> Result<()> {
     let machine = Machine::new()?;
-    machine.add_program(Path::new(env!("CARGO_BIN_EXE_pager")), "pager")?;
-    let name = kernel.file_name().and_then(|name| name.to_str()).context("a plain name")?;
+    machine.add_binary(Path::new(env!("CARGO_BIN_EXE_pager")), "pager")?;
+    let name = kernel.file_name().and_then(|name| name.to_str()).context("the name is not UTF-8")?;
     for module in ["lz4_compress", "lz4hc_compress", "zsmalloc", "zram"] {
         let file = kernel.with_file_name(format!("{}.ko", name.replace("vmlinuz", module)));
         // Some kernels have it built in.
@@ -46,11 +44,12 @@ fn page_out(kernel: &Path) -> Result<()> {
             machine.add(&file, &format!("{module}.ko"))?;
         }
     }
-    let said = machine.boot(kernel, SCRIPT)?;
-    let result = said.lines().find_map(|line| Some(line.split_once("paged out: ")?.1)).with_context(|| said.clone())?;
+    let console = machine.boot(kernel, SCRIPT)?;
+    let result =
+        console.lines().find_map(|line| Some(line.split_once("paged out: ")?.1)).with_context(|| console.clone())?;
     report::line(format_args!("{name}: {}", result.trim_end()));
-    ensure!(said.contains("the memory came back"), "{said}");
-    // Linux 6.16 and later can leave program files where they are; 6.18 is the newest one that `cargo xtask ci` gets.
-    ensure!(!name.contains("-6.18.") || result.contains("16 of 16 MiB of files stay"), "{result}");
+    ensure!(console.contains("the memory came back"), "{console}");
+    // Linux 6.16 and later can leave file-backed pages in memory.
+    ensure!(result.contains("16 of 16 MiB of files stay"), "{result}");
     Ok(())
 }

@@ -9,7 +9,7 @@ use super::fixture::{BANK, Fixture, KEY, Node, OTHER_KEY, SHOP, only, with_fixtu
 const WEB: Identity = Identity(100);
 const ORDERS: Identity = Identity(101);
 
-/// Connects from one to the other and says who it was.
+/// Opens a connection and returns the caller that the server sees.
 #[track_caller]
 fn call(from: &mut Actor, to: &mut Actor, address: &str) -> Caller {
     assert_eq!(from.send(&format!("connect {address}")).expect("an answer"), "connected");
@@ -29,8 +29,8 @@ fn counted(node: &Node, counter: Counter) -> Result<u64> {
 }
 
 #[test]
-fn a_caller_is_who_its_cgroup_says() {
-    with_fixture("a_caller_is_who_its_cgroup_says", |fixture| {
+fn identifies_callers_by_cgroup() {
+    with_fixture("identifies_callers_by_cgroup", |fixture| {
         let (network, mut node) = (fixture.network("a")?, fixture.node("a")?);
         node.know(WEB, SHOP, IdentityFlags::UNTRUSTED)?;
         let server = node.pod("server", ORDERS)?;
@@ -136,8 +136,8 @@ fn two_nodes(fixture: &Fixture) -> Result<(super::network::Network, Node, Node, 
 }
 
 #[test]
-fn a_key_of_another_cluster_forges() {
-    with_fixture("a_key_of_another_cluster_forges", |fixture| {
+fn tags_of_another_cluster_count_as_forged() {
+    with_fixture("tags_of_another_cluster_count_as_forged", |fixture| {
         let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(fixture)?;
         here.change(|state| state.keys = only(OTHER_KEY))?;
         check(&call(&mut web, &mut server, &address), WEB, Verdict::Forged);

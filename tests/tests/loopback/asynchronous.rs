@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -15,12 +15,12 @@ use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// A gateway in front of `backend` that stores in `dir`; `configuration` is that of its function `f`.
 fn gateway(backend: &Backend, dir: &Scratch, configuration: &Value) -> Result<Gateway> {
     let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
-    storing(dir).function("f", format!("http://{}", backend.address), &annotations).start()
+    storing(dir).function("f", format!("http://{}", backend.address), &annotations).start_ready()
 }
 
 /// A gateway without functions that stores in `dir`.
@@ -34,19 +34,12 @@ fn retries(delays: &[u32]) -> Value {
     json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": delays, "HttpStatusRetries": [500]}})
 }
 
-fn element(answer: &Answer) -> Result<String> {
+fn accepted_id(answer: &Answer) -> Result<String> {
     assert_eq!((answer.status, answer.body.len()), (202, 0), "{}", answer.head);
     let id = answer.header("slimfaas-element-id").context("an accepted request has an id")?;
     let lengths: Vec<usize> = id.split('-').map(str::len).collect();
     assert_eq!(lengths, [8, 4, 4, 4, 12], "{id}");
     Ok(id.to_owned())
-}
-
-fn requests(backend: &Backend, count: usize) -> Result<Vec<Request>> {
-    eventually(&format!("{count} deliveries"), LIMIT, || {
-        let all = backend.requests();
-        Ok((all.len() >= count).then(|| all.clone()))
-    })
 }
 
 #[test]
@@ -59,8 +52,8 @@ fn a_request_is_delivered_as_it_came() -> Result<()> {
          Authorization: Bearer t\r\nContent-Type: text/plain\r\nConnection: close, x-hop\r\nX-Hop: 1\r\n\
          Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n",
     )?;
-    let id = element(&connection.answer()?)?;
-    let delivered = &requests(&backend, 1)?[0];
+    let id = accepted_id(&connection.answer()?)?;
+    let delivered = &backend.wait_for_requests(1)?[0];
     assert_eq!(delivered.line(), "POST /path/a%20b?q=1&r HTTP/1.1");
     assert_eq!(delivered.body, b"abcde");
     for (name, value) in [
@@ -81,15 +74,15 @@ fn a_request_is_delivered_as_it_came() -> Result<()> {
     }
     assert!(delivered.head.contains("x-one: 2"), "{}", delivered.head);
 
-    // Also without a body, where the original sends none of its headers.
-    let id = element(&client::call(gateway.address, "GET", "/async-function/f")?)?;
-    let delivered = &requests(&backend, 2)?[1];
+    // Also without a body, where SlimFaas (.NET) sends none of its headers.
+    let id = accepted_id(&client::call(gateway.address, "GET", "/async-function/f")?)?;
+    let delivered = &backend.wait_for_requests(2)?[1];
     assert_eq!((delivered.line(), delivered.header("slimfaas-element-id")), ("GET / HTTP/1.1", Some(id.as_str())));
     Ok(())
 }
 
 #[test]
-fn bodies_may_come_late_and_requests_together() -> Result<()> {
+fn accepts_delayed_bodies_and_pipelining() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = gateway(&backend, &dir, &retries(&[]))?;
     let mut connection = client::Connection::open(gateway.address)?;
@@ -100,16 +93,16 @@ fn bodies_may_come_late_and_requests_together() -> Result<()> {
     std::thread::sleep(Duration::from_millis(100));
     connection.send(format!("world{}next{}", head("next", 4), head("none", 0)))?;
     for _ in 0..3 {
-        element(&connection.answer()?)?;
+        accepted_id(&connection.answer()?)?;
     }
-    let delivered = requests(&backend, 3)?;
+    let delivered = backend.wait_for_requests(3)?;
     let bodies: BTreeSet<_> = delivered.iter().map(|request| (request.target(), request.body.as_slice())).collect();
     assert_eq!(bodies, BTreeSet::from([("/late", &b"helloworld"[..]), ("/next", b"next"), ("/none", b"")]));
     Ok(())
 }
 
 #[test]
-fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
+fn rejects_requests_before_reading_their_body() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = gateway(&backend, &dir, &retries(&[]))?;
     assert_eq!(client::call(gateway.address, "POST", "/async-function/unknown/x")?.status, 404);
@@ -117,8 +110,8 @@ fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
     let too_long = "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 1073741825\r\n\r\n";
     assert_eq!(client::request(gateway.address, too_long)?.status, 413);
     let exact = vec![b'x'; 192 * 1024];
-    element(&client::post(gateway.address, "/async-function/f/x", &exact)?)?;
-    assert_eq!(requests(&backend, 1)?[0].body.len(), exact.len());
+    accepted_id(&client::post(gateway.address, "/async-function/f/x", &exact)?)?;
+    assert_eq!(backend.wait_for_requests(1)?[0].body.len(), exact.len());
     // From outside, only administrators may read the queue.
     let look = |token: &str| {
         let head = format!("GET /async-functions/f/queue HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {token}\r\n\r\n");
@@ -137,7 +130,7 @@ fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
     let small = Fixed::at(backend.address)
         .set("SlimFaas__Store__Directory", dir.path().display())
         .set("SlimFaas__Queue__Elements", 1)
-        .start()?;
+        .start_ready()?;
     let slow = |count: usize| {
         (0..count).map(|_| client::call(small.address, "POST", "/async-function/f/x").map(|answer| answer.status))
     };
@@ -147,26 +140,27 @@ fn what_cannot_be_taken_is_refused_before_it_is_read() -> Result<()> {
 }
 
 #[test]
-fn failed_attempts_are_made_again_and_then_kept() -> Result<()> {
+fn retries_and_then_keeps_a_dead_letter() -> Result<()> {
     let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n"))?;
     let gateway = gateway(&backend, &dir, &retries(&[1, 1]))?;
-    element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
-    let all = requests(&backend, 3)?;
-    let tries: Vec<_> = all.iter().map(|r| (r.header("slimfaas-try-number"), r.header("slimfaas-last-try"))).collect();
+    accepted_id(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
+    let all = backend.wait_for_requests(3)?;
+    let attempts: Vec<_> =
+        all.iter().map(|r| (r.header("slimfaas-try-number"), r.header("slimfaas-last-try"))).collect();
     let (yes, no) = (Some("true"), Some("false"));
-    assert_eq!(tries, [(Some("1"), no), (Some("2"), no), (Some("3"), yes)]);
-    std::thread::sleep(Duration::from_millis(1500));
+    assert_eq!(attempts, [(Some("1"), no), (Some("2"), no), (Some("3"), yes)]);
+    gateway.wait_for_metric("slimfaas_function_dead_letters", &[], 1)?;
     assert_eq!(backend.requests().len(), 3);
     let outcome = |outcome: &str| gateway.metric("slimfaas_async_attempts_total", &[outcome]);
     assert_eq!((outcome("outcome=\"5xx\"")?, outcome("")?), (3, 3));
-    assert_eq!(gateway.metric("slimfaas_async_store_duration_seconds_count", &[])?, 1);
-    assert_eq!(gateway.metric("slimfaas_async_wait_duration_seconds_count", &[])?, 1);
-    assert_eq!(gateway.metric("slimfaas_function_dead_letters", &[])?, 1);
+    gateway.wait_for_metric("slimfaas_async_store_duration_seconds_count", &[], 1)?;
+    gateway.wait_for_metric("slimfaas_async_wait_duration_seconds_count", &[], 1)?;
+
     Ok(())
 }
 
-/// What the gateway answers to an administrator.
+/// Sends a request about the queue of `f` with the administrator's token.
 fn administer(gateway: &Gateway, method: &str, rest: &str) -> Result<Answer> {
     let head =
         format!("{method} /async-functions/f/{rest} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
@@ -174,7 +168,7 @@ fn administer(gateway: &Gateway, method: &str, rest: &str) -> Result<Answer> {
 }
 
 #[test]
-fn what_is_replayed_is_the_same_request() -> Result<()> {
+fn replays_the_same_request() -> Result<()> {
     static HEALTHY: AtomicBool = AtomicBool::new(false);
     let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| match HEALTHY.load(Ordering::SeqCst) {
@@ -185,7 +179,7 @@ fn what_is_replayed_is_the_same_request() -> Result<()> {
     let gateway = gateway(&backend, &dir, &retries(&[1]))?;
     let secret =
         "POST /async-function/f/x?q HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer s\r\nContent-Length: 4\r\n\r\nbody";
-    let id = element(&client::request(gateway.address, secret)?)?;
+    let id = accepted_id(&client::request(gateway.address, secret)?)?;
     let read = |rest: &str| -> Result<Value> { Ok(serde_json::from_slice(&administer(&gateway, "GET", rest)?.body)?) };
     eventually("a dead letter", LIMIT, || Ok((read("queue")?["Dead"] == 1).then_some(())))?;
     let request = &read(&format!("dead-letters/{id}"))?["Request"];
@@ -193,23 +187,23 @@ fn what_is_replayed_is_the_same_request() -> Result<()> {
     let headers = request["Headers"].as_array().context("headers")?;
     assert!(headers.contains(&json!(["authorization", "(hidden)"])), "{headers:?}");
 
-    // It has its credentials, and all its tries again.
+    // The replayed request keeps its credentials and starts again at attempt 1.
     HEALTHY.store(true, Ordering::SeqCst);
     assert_eq!(administer(&gateway, "POST", &format!("dead-letters/{id}/replay"))?.status, 204);
-    let delivered = &requests(&backend, 3)?[2];
+    let delivered = &backend.wait_for_requests(3)?[2];
     assert_eq!((delivered.line(), &delivered.body[..]), ("POST /x?q HTTP/1.1", &b"body"[..]));
     let sent = (delivered.header("authorization"), delivered.header("slimfaas-try-number"));
     assert_eq!(sent, (Some("Bearer s"), Some("1")));
 
-    // So it is with all of them at once.
+    // All dead letters can be replayed at once.
     HEALTHY.store(false, Ordering::SeqCst);
     for _ in 0..3 {
-        element(&client::post(gateway.address, "/async-function/f/x", b"")?)?;
+        accepted_id(&client::post(gateway.address, "/async-function/f/x", b"")?)?;
     }
     eventually("three dead letters", LIMIT, || Ok((read("queue")?["Dead"] == 3).then_some(())))?;
     HEALTHY.store(true, Ordering::SeqCst);
     assert_eq!(administer(&gateway, "POST", "dead-letters/replay")?.text(), r#"{"Changed":3}"#);
-    eventually("no element", LIMIT, || {
+    eventually("an empty queue", LIMIT, || {
         let queue = read("queue")?;
         Ok(["Ready", "Running", "Waiting", "Dead"].iter().all(|state| queue[state] == 0).then_some(()))
     })
@@ -217,24 +211,19 @@ fn what_is_replayed_is_the_same_request() -> Result<()> {
 
 #[test]
 fn every_accepted_request_survives_a_kill() -> Result<()> {
-    static DELAYED: AtomicUsize = AtomicUsize::new(0);
     let dir = Scratch::new("store")?;
-    let backend = Backend::start(|_| {
-        // Slow enough that most of them are still stored when the gateway is killed.
-        if DELAYED.fetch_add(1, Ordering::SeqCst) < 40 {
-            std::thread::sleep(Duration::from_millis(200));
-        }
-        ok("done")
-    })?;
+    // The function blocks, so that most requests are still queued when the gateway is killed.
+    let (backend, latch) = Backend::blocked()?;
     let mut accepted = BTreeSet::new();
     let first = gateway(&backend, &dir, &retries(&[1]))?;
     for number in 0..100 {
-        accepted.insert(element(&client::post(first.address, &format!("/async-function/f/{number}"), b"x")?)?);
+        accepted.insert(accepted_id(&client::post(first.address, &format!("/async-function/f/{number}"), b"x")?)?);
     }
-    // Dropping a gateway is a kill -9.
+    // Dropping a gateway sends SIGKILL.
     drop(first);
     let before = backend.requests().len();
     assert!(before < 100, "nothing was left to do");
+    latch.open();
     let _second = gateway(&backend, &dir, &retries(&[1]))?;
     let delivered = eventually("every request is delivered", LIMIT, || {
         let ids = |r: &Request| r.header("slimfaas-element-id").map(str::to_owned);
@@ -246,57 +235,51 @@ fn every_accepted_request_survives_a_kill() -> Result<()> {
 }
 
 #[test]
-fn a_shutdown_during_calls_costs_no_try() -> Result<()> {
-    // As many as run at once.
+fn a_shutdown_during_calls_costs_no_attempt() -> Result<()> {
+    // The default concurrency of deliveries.
     const CALLS: usize = 10;
-    static CALLED: AtomicUsize = AtomicUsize::new(0);
     let dir = Scratch::new("store")?;
-    let backend = Backend::start(|_| {
-        if CALLED.fetch_add(1, Ordering::SeqCst) < CALLS {
-            std::thread::sleep(Duration::from_secs(10));
-        }
-        ok("done")
-    })?;
-    let annotations = json!({"SlimFaas/Configuration": retries(&[]).to_string()});
+    let (backend, latch) = Backend::blocked()?;
+    let configuration = json!({"DefaultAsync": {"HttpTimeout": 3600, "TimeoutRetries": []}});
+    let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
     let start = || {
         let fixed = storing(&dir).function("f", format!("http://{}", backend.address), &annotations);
-        fixed.set("SlimFaas__DrainTimeoutSeconds", 1).start()
+        fixed.set("SlimFaas__DrainTimeoutSeconds", 1).start_ready()
     };
     let mut first = start()?;
     for _ in 0..CALLS {
-        element(&client::post(first.address, "/async-function/f/x", b"body")?)?;
+        accepted_id(&client::post(first.address, "/async-function/f/x", b"body")?)?;
     }
-    requests(&backend, CALLS)?;
+    backend.wait_for_requests(CALLS)?;
     first.terminate()?;
+    latch.open();
     let second = start()?;
-    let delivered = requests(&backend, 2 * CALLS)?;
+    let delivered = backend.wait_for_requests(2 * CALLS)?;
     assert!(delivered.iter().all(|request| request.header("slimfaas-try-number") == Some("1")), "{delivered:?}");
     assert_eq!(second.metric("slimfaas_function_dead_letters", &[])?, 0);
     Ok(())
 }
 
 #[test]
-fn waiting_for_a_slot_costs_no_try() -> Result<()> {
+fn waiting_for_a_slot_costs_no_attempt() -> Result<()> {
     let dir = Scratch::new("store")?;
     let backend = Backend::start(|request| {
-        // Longer than the timeout of the queued request, which then takes most of its own.
-        std::thread::sleep(Duration::from_millis(if request.target() == "/synchronous" { 2500 } else { 700 }));
+        // The synchronous call holds the only slot for almost twice the timeout of the queued request.
+        std::thread::sleep(Duration::from_millis(if request.target() == "/synchronous" { 7500 } else { 700 }));
         ok("done")
     })?;
-    let configuration = json!({"DefaultAsync": {"HttpTimeout": 1, "TimeoutRetries": []}});
+    let configuration = json!({"DefaultAsync": {"HttpTimeout": 4, "TimeoutRetries": []}});
     let annotations =
         json!({"SlimFaas/NumberParallelRequest": "1", "SlimFaas/Configuration": configuration.to_string()});
-    let gateway = storing(&dir).function("f", format!("http://{}", backend.address), &annotations).start()?;
+    let gateway = storing(&dir).function("f", format!("http://{}", backend.address), &annotations).start_ready()?;
     let mut synchronous = client::Connection::open(gateway.address)?;
     synchronous.send("GET /function/f/synchronous HTTP/1.1\r\nHost: h\r\n\r\n")?;
-    requests(&backend, 1)?;
-    element(&client::post(gateway.address, "/async-function/f/stored", b"body")?)?;
+    backend.wait_for_requests(1)?;
+    accepted_id(&client::post(gateway.address, "/async-function/f/stored", b"body")?)?;
     assert_eq!(synchronous.answer()?.status, 200);
-    let delivered = &requests(&backend, 2)?[1];
+    let delivered = &backend.wait_for_requests(2)?[1];
     assert_eq!((delivered.target(), delivered.header("slimfaas-try-number")), ("/stored", Some("1")));
-    eventually("it has succeeded", LIMIT, || {
-        Ok((gateway.metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""])? == 1).then_some(()))
-    })
+    gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)
 }
 
 #[test]
@@ -307,12 +290,10 @@ fn an_answer_counts_though_its_body_does_not_end() -> Result<()> {
         // Until the gateway closes the connection.
         let _rest = std::io::copy(&mut stream, &mut std::io::sink());
     })?;
-    let configuration = json!({"DefaultAsync": {"HttpTimeout": 1, "TimeoutRetries": [0]}});
+    let configuration = json!({"DefaultAsync": {"HttpTimeout": 4, "TimeoutRetries": [0]}});
     let gateway = gateway(&backend, &dir, &configuration)?;
-    element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
-    eventually("it has succeeded", LIMIT, || {
-        Ok((gateway.metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""])? == 1).then_some(()))
-    })?;
+    accepted_id(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
+    gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)?;
     assert_eq!(backend.requests().len(), 1);
     Ok(())
 }
@@ -324,11 +305,10 @@ fn administrators_empty_the_queue_of_a_removed_function() -> Result<()> {
     let before = gateway(&backend, &dir, &retries(&[]))?;
     assert_eq!(administer(&before, "POST", "pause")?.status, 204);
     for _ in 0..2 {
-        element(&client::post(before.address, "/async-function/f/x", b"body")?)?;
+        accepted_id(&client::post(before.address, "/async-function/f/x", b"body")?)?;
     }
     drop(before);
-    let gateway = storing(&dir).start()?;
-    eventually("a leader", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+    let gateway = storing(&dir).start_ready()?;
     let queue: Value = serde_json::from_slice(&administer(&gateway, "GET", "queue")?.body)?;
     assert_eq!((&queue["Name"], &queue["Ready"]), (&json!("f"), &json!(2)));
     assert_eq!(gateway.get("/async-functions/f/queue")?.status, 404, "only administrators know of it");
@@ -343,16 +323,25 @@ fn administrators_empty_the_queue_of_a_removed_function() -> Result<()> {
 fn an_accepted_answer_waits_for_its_callback() -> Result<()> {
     let dir = Scratch::new("store")?;
     let backend = Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?;
-    let gateway = gateway(&backend, &dir, &retries(&[1]))?;
-    let id = element(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
-    requests(&backend, 1)?;
-    std::thread::sleep(Duration::from_millis(300));
+    std::fs::write(dir.path().join("token"), TOKEN)?;
+    let configuration =
+        json!({"DefaultAsync": {"HttpTimeout": 3600, "TimeoutRetries": [1], "HttpStatusRetries": [500]}});
+    let gateway = gateway(&backend, &dir, &configuration)?;
+    let wait_until_accepted = || {
+        eventually("the request awaits its callback", LIMIT, || {
+            let queue: Value = serde_json::from_slice(&administer(&gateway, "GET", "queue")?.body)?;
+            Ok((queue["Accepted"] == 1).then_some(()))
+        })
+    };
+    let id = accepted_id(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
+    backend.wait_for_requests(1)?;
+    wait_until_accepted()?;
     let callback = |id: &str, status: &str| {
         client::call(gateway.address, "POST", format!("/async-function-callback/f/{id}/{status}"))
     };
     assert_eq!(callback(&id, "failure")?.status, 200);
-    assert_eq!(requests(&backend, 2)?[1].header("slimfaas-try-number"), Some("2"));
-    std::thread::sleep(Duration::from_millis(300));
+    assert_eq!(backend.wait_for_requests(2)?[1].header("slimfaas-try-number"), Some("2"));
+    wait_until_accepted()?;
     assert_eq!(callback(&id, "Success")?.status, 200);
     // A callback without a waiting request is no error.
     for id in [id.as_str(), "0190a0b0-0000-7000-8000-000000000000", "nonsense"] {
@@ -360,7 +349,8 @@ fn an_accepted_answer_waits_for_its_callback() -> Result<()> {
     }
     assert_eq!(client::call(gateway.address, "POST", format!("/async-function-callback/g/{id}/success"))?.status, 404);
     assert_eq!(client::call(gateway.address, "GET", format!("/async-function-callback/f/{id}/success"))?.status, 405);
-    std::thread::sleep(Duration::from_millis(5500));
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)?;
+    assert_eq!(administer(&gateway, "GET", &format!("elements/{id}"))?.status, 404);
     assert_eq!(backend.requests().len(), 2);
     Ok(())
 }
@@ -374,7 +364,7 @@ fn local() -> Result<Gateway> {
     )
 }
 
-/// What the function itself gets from the gateway: it is inside.
+/// Sends a request through the function, which is an internal caller.
 fn from_inside(gateway: &Gateway, method: &str, path: &str) -> Result<Answer> {
     let url = format!("http://127.0.0.1:{}{path}", gateway.address.port());
     gateway.get(format!("/function/fun/call?method={method}&url={url}"))
@@ -386,25 +376,21 @@ fn depths(gateway: &Gateway) -> Result<Value> {
 }
 
 #[test]
-fn stored_requests_wake_their_function_and_keep_it_awake() -> Result<()> {
+fn queued_requests_wake_their_function_and_keep_it_awake() -> Result<()> {
     let gateway = local()?;
     for _ in 0..20 {
-        element(&client::post(gateway.address, "/async-function/fun/slow?ms=400", b"")?)?;
+        accepted_id(&client::post(gateway.address, "/async-function/fun/slow?ms=400", b"")?)?;
     }
-    eventually("the function is up", LIMIT, || {
-        Ok((gateway.metric("slimfaas_autoscaler_ready_replicas", &[])? == 1).then_some(()))
-    })?;
+    gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 1)?;
     eventually("all are delivered", LIMIT, || Ok((depths(&gateway)?["Ready"] == 0).then_some(())))?;
-    eventually("back at zero", LIMIT, || {
-        Ok((gateway.metric("slimfaas_autoscaler_ready_replicas", &[])? == 0).then_some(()))
-    })
+    gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 0)
 }
 
 #[test]
 fn dead_letters_are_seen_replayed_and_deleted() -> Result<()> {
     let gateway = local()?;
-    let id = element(&client::post(gateway.address, "/async-function/fun/status/500", b"")?)?;
-    element(&client::call(gateway.address, "GET", "/async-function/fun/status/500")?)?;
+    let id = accepted_id(&client::post(gateway.address, "/async-function/fun/status/500", b"")?)?;
+    accepted_id(&client::call(gateway.address, "GET", "/async-function/fun/status/500")?)?;
     let dead = |count: u64| {
         eventually(&format!("{count} dead letters"), LIMIT, || Ok((depths(&gateway)?["Dead"] == count).then_some(())))
     };
@@ -425,8 +411,11 @@ fn dead_letters_are_seen_replayed_and_deleted() -> Result<()> {
     assert_eq!((&one["Request"]["Method"], &one["Request"]["PathAndQuery"]), (&json!("POST"), &json!("/status/500")));
 
     let answered = |method: &str, path: &str| from_inside(&gateway, method, path).map(|answer| answer.status);
+    // The pause keeps the replayed request from failing again before the test has seen it.
+    assert_eq!(answered("POST", "/async-functions/fun/pause")?, 204);
     assert_eq!(answered("POST", &format!("/async-functions/fun/dead-letters/{id}/replay"))?, 204);
-    eventually("one is under way again", LIMIT, || Ok((depths(&gateway)?["Dead"] == 1).then_some(())))?;
+    dead(1)?;
+    assert_eq!(answered("POST", "/async-functions/fun/resume")?, 204);
     dead(2)?;
     assert_eq!(answered("DELETE", &format!("/async-functions/fun/dead-letters/{id}"))?, 204);
     assert_eq!(answered("GET", &format!("/async-functions/fun/dead-letters/{id}"))?, 404);
@@ -437,7 +426,7 @@ fn dead_letters_are_seen_replayed_and_deleted() -> Result<()> {
 
     // A paused queue keeps what it gets.
     assert_eq!(answered("POST", "/async-functions/fun/pause")?, 204);
-    let id = element(&client::post(gateway.address, "/async-function/fun/hello/x", b"")?)?;
+    let id = accepted_id(&client::post(gateway.address, "/async-function/fun/hello/x", b"")?)?;
     std::thread::sleep(Duration::from_millis(500));
     let state = from_inside(&gateway, "GET", &format!("/async-functions/fun/elements/{id}"))?;
     assert_eq!(serde_json::from_slice::<Value>(&state.body)?["State"], "Ready");

@@ -1,22 +1,18 @@
-//! The dashboard's port: who may do what on it, and what keeps functions and foreign pages out.
-
-use std::time::Duration;
+//! Authorization on the dashboard's port, and its isolation from functions and other origins.
 
 use anyhow::Result;
 use serde_json::json;
 use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, keep};
-use super::client::{self, Answer, eventually};
+use super::client::{self, Answer};
 use super::gateway::{Fixed, Gateway};
-
-const LIMIT: Duration = Duration::from_secs(30);
 
 const ADMIN: &str = "Authorization: Bearer administrator-administrator-1234\r\n";
 const VIEWER: &str = "Authorization: Bearer viewer-viewer-viewer-viewer-1234\r\n";
 const NO_TOKEN: &str = "";
 
-/// The dashboard sends it with each request.
+/// Header that the dashboard sends with each request.
 const DASHBOARD: &str = "SlimFaas-Dashboard: 1\r\n";
 
 /// A gateway with the public function `open` and the private one `closed`.
@@ -47,8 +43,7 @@ impl Fixture {
         for (name, value) in options {
             gateway = gateway.set(name, value);
         }
-        let gateway = gateway.start()?;
-        eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+        let gateway = gateway.start_ready()?;
         Ok(Self { gateway, backend, _dir: dir })
     }
 
@@ -140,7 +135,7 @@ fn single_sign_on_needs_no_token() -> Result<()> {
     assert_eq!(
         fixture.on_dashboard("POST", "/async-functions/open/pause", &viewer)?.status,
         403,
-        "the proxy says who it is"
+        "the proxy's token determines the role"
     );
     let rebound = format!("GET /jobs/status HTTP/1.1\r\nHost: evil.example\r\n{DASHBOARD}\r\n");
     assert_eq!(client::request(fixture.gateway.dashboard, &rebound)?.status, 403);
@@ -170,6 +165,7 @@ fn pages_can_be_switched_off() -> Result<()> {
 fn local_up_prints_a_link_with_a_token() -> Result<()> {
     let functions = "  fun: { command: [\"false\"], annotations: { SlimFaas/Function: \"true\" } }\n";
     let gateway = Gateway::local(functions)?;
+    gateway.wait_for_log("/#token=")?;
     let log = gateway.log();
     let link = format!("Dashboard: http://localhost:{}/#token=", gateway.dashboard.port());
     let token = log.lines().find_map(|line| line.strip_prefix(&link)).expect("a link");

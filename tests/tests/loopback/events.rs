@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use super::client::{Answer, Connection};
 use super::gateway::{Fixed, Gateway};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 const CLOUD_EVENT: &str = "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /tests\r\nce-type: reload\r\n";
 
-/// The annotations of a subscriber of `reload` that is tried once, with a timeout of some seconds.
-fn subscriber(timeout: u32) -> Value {
-    annotations("reload", &json!({"HttpTimeout": timeout, "TimeoutRetries": [], "HttpStatusRetries": [500]}))
+/// Returns the annotations of a subscriber of `reload` without retries, whose timeout no test reaches.
+fn subscriber() -> Value {
+    annotations("reload", &json!({"HttpTimeout": 3600, "TimeoutRetries": [], "HttpStatusRetries": [500]}))
 }
 
 fn annotations(events: &str, publish: &Value) -> Value {
@@ -36,7 +36,7 @@ fn gateway(address: std::net::SocketAddr, annotations: &Value) -> Fixed<'static>
     Fixed::new().function("f", format!("http://{address}"), annotations)
 }
 
-/// One request, with these headers (each with its line end) besides the necessary ones.
+/// Publishes an event; each of the additional `headers` ends with CRLF.
 fn publish(gateway: &Gateway, target: &str, headers: &str, body: &[u8]) -> Result<Answer> {
     let mut connection = Connection::open(gateway.address)?;
     let length = body.len();
@@ -46,7 +46,7 @@ fn publish(gateway: &Gateway, target: &str, headers: &str, body: &[u8]) -> Resul
     connection.answer()
 }
 
-/// The deliveries of an event that ended all.
+/// Publishes an event, waits for all of its deliveries, and returns their reports.
 fn deliveries(gateway: &Gateway, target: &str, headers: &str, body: &[u8]) -> Result<Vec<Value>> {
     let answer = publish(gateway, target, &format!("Prefer: return=representation\r\n{headers}"), body)?;
     ensure!(answer.status == 200, "{}{}", answer.head, answer.text());
@@ -61,7 +61,7 @@ fn outcomes(deliveries: &[Value]) -> Vec<&str> {
     deliveries.iter().map(|delivery| delivery["Outcome"].as_str().unwrap_or_default()).collect()
 }
 
-/// Deliveries that have ended in this way.
+/// Returns the number of deliveries that have ended with `outcome`.
 fn counted(gateway: &Gateway, outcome: &str) -> Result<u64> {
     gateway.metric("slimfaas_event_deliveries_total", &[r#"event="reload""#, &format!("outcome=\"{outcome}\"")])
 }

@@ -1,4 +1,4 @@
-//! What the function gets and what the client gets back, byte for byte.
+//! Forwarded requests and responses, checked byte for byte.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::backend::{Backend, keep, ok};
 use super::client::{self, Connection, eventually, header, status_of};
 use super::gateway::{Fixed, claim_ports, loopback};
 
-const SOON: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_request_is_forwarded_with_who_sent_it() -> Result<()> {
+fn adds_forwarded_headers() -> Result<()> {
     let backend = Backend::start(|_| ok("x"))?;
     let gateway = Fixed::at(backend.address).start()?;
     let request = "PUT /function/f/a%2Fb//c/?q=%20&r HTTP/1.1\r\nHost: api.example.com:8080\r\n\
@@ -46,7 +46,7 @@ fn a_request_is_forwarded_with_who_sent_it() -> Result<()> {
 }
 
 #[test]
-fn a_target_is_cut_byte_for_byte() -> Result<()> {
+fn strips_only_the_route_prefix() -> Result<()> {
     let backend = Backend::start(|_| ok("x"))?;
     let gateway = Fixed::at(backend.address).start()?;
     for (target, expected) in [
@@ -133,7 +133,10 @@ fn answers_without_a_body_leave_the_connection_usable() -> Result<()> {
         "/head" => keep("HTTP/1.1 200 OK\r\ncontent-length: 1000\r\nx-own: 1\r\n\r\n"),
         other => ok(other),
     })?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__TrafficThreads", 1).start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
+        .start()?;
     let mut connection = Connection::open(gateway.address)?;
     for (method, target, status, length) in [
         ("GET", "/204", 204, None),
@@ -154,7 +157,10 @@ fn answers_without_a_body_leave_the_connection_usable() -> Result<()> {
 #[test]
 fn connections_to_a_function_are_used_again() -> Result<()> {
     let backend = Backend::start(|request| ok(request.target()))?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__TrafficThreads", 1).start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__TrafficThreads", 1)
+        .set("SlimFaas__Limits__IdleUpstreamTimeoutSeconds", 3600)
+        .start()?;
     for number in 0..20 {
         // Other clients, the same function.
         let answer = client::post(gateway.address, &format!("/function/f/{number}"), b"body")?;
@@ -198,7 +204,7 @@ fn a_connection_that_is_asked_to_close_is_closed() -> Result<()> {
 }
 
 #[test]
-fn an_old_client_gets_no_chunks() -> Result<()> {
+fn an_http_1_0_client_gets_no_chunks() -> Result<()> {
     let backend = Backend::start(|_| {
         keep("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n4\r\n two\r\n0\r\n\r\n")
     })?;
@@ -214,7 +220,7 @@ fn an_old_client_gets_no_chunks() -> Result<()> {
 }
 
 #[test]
-fn a_body_is_asked_for_by_the_gateway() -> Result<()> {
+fn handles_expect_100_continue() -> Result<()> {
     let backend = Backend::start(|request| ok(&request.body.len().to_string()))?;
     let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__BodyBytes", 100).start()?;
     let mut connection = Connection::open(gateway.address)?;
@@ -227,7 +233,7 @@ fn a_body_is_asked_for_by_the_gateway() -> Result<()> {
     let answer = connection.answer()?;
     assert_eq!((answer.status, answer.text().as_str()), (200, "4"));
     assert_eq!(backend.requests()[0].header("expect"), None);
-    // What is refused anyhow is not asked for.
+    // A rejected request gets no 100 Continue.
     connection.send(head(101))?;
     assert_eq!(connection.answer()?.status, 413);
     let mut connection = Connection::open(gateway.address)?;
@@ -259,7 +265,7 @@ fn an_answer_before_the_end_of_the_request_comes_at_once() -> Result<()> {
     use std::io::Write;
     let backend = Backend::raw(|mut stream, _| {
         let _sent = stream.write_all(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\nconnection: close\r\n\r\nno");
-        // Open until the gateway has enough of it.
+        // Keep the connection open until the gateway closes it.
         let _rest = std::io::copy(&mut stream, &mut std::io::sink());
     })?;
     let gateway = Fixed::at(backend.address).start()?;
@@ -271,7 +277,7 @@ fn an_answer_before_the_end_of_the_request_comes_at_once() -> Result<()> {
 }
 
 #[test]
-fn interim_answers_of_a_function_do_not_confuse() -> Result<()> {
+fn skips_interim_responses() -> Result<()> {
     let backend = Backend::start(|_| {
         keep(
             "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 100 Continue\r\n\r\n\
@@ -342,7 +348,7 @@ fn pages_of_other_origins_may_call() -> Result<()> {
     Ok(())
 }
 
-/// Some go a shorter way through the gateway than others, on the same connection.
+/// Requests on one connection alternate between the fast path and hyper.
 #[test]
 fn all_kinds_of_requests_follow_each_other() -> Result<()> {
     let backend = Backend::start(|request| ok(&format!("{} {}", request.target(), request.body.len())))?;
@@ -395,17 +401,17 @@ fn a_client_that_leaves_after_a_part_of_another_request_is_noticed() -> Result<(
     let gateway = Fixed::at(backend.address).start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("GET /function/f/ HTTP/1.1\r\nHost: h\r\n\r\nG")?;
-    eventually("the function is called", SOON, || Ok((backend.accepted() == 1).then_some(())))?;
+    eventually("the function is called", LIMIT, || Ok((backend.accepted() == 1).then_some(())))?;
     std::thread::sleep(Duration::from_millis(50));
     connection.send("ET")?;
     std::thread::sleep(Duration::from_millis(50));
     drop(connection);
-    eventually("the function's connection is closed", SOON, || Ok((backend.closed() == 1).then_some(())))
+    eventually("the function's connection is closed", LIMIT, || Ok((backend.closed() == 1).then_some(())))
 }
 
 #[test]
 fn a_client_may_send_all_of_its_request_before_it_reads() -> Result<()> {
-    /// More than all buffers between the two.
+    /// Body size in bytes; it exceeds all buffers between the client and the function.
     const LENGTH: usize = 32 << 20;
     let backend = Backend::raw(|stream, _| {
         let mut reader = stream.try_clone().expect("a socket");

@@ -1,19 +1,38 @@
-//! Jobs of a local manifest: real processes, asked for over HTTP and by schedules.
+//! Jobs of a local manifest: real processes, started over HTTP and by schedules.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::process::Scratch;
 
 use super::client::{self, Answer, Connection, eventually};
 use super::gateway::Gateway;
 
-/// For a process to start and end, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for a process to start and exit on a busy machine.
+const LIMIT: Duration = Duration::from_secs(60);
 
-/// `script` is the whole program of a run; its arguments are `$0`, `$1`, ….
+/// Blocks shell scripts until the test opens it.
+struct ScriptGate(Scratch);
+
+impl ScriptGate {
+    fn new() -> Result<Self> {
+        Scratch::new("gate").map(Self)
+    }
+
+    /// Returns a shell command that waits until the gate is open.
+    fn wait(&self) -> String {
+        format!("while [ -d '{}' ]; do sleep 0.1; done", self.0.path().display())
+    }
+
+    fn open(self) {
+        drop(self.0);
+    }
+}
+
+/// Returns the manifest entry of a job that runs the shell `script` with the arguments `$0`, `$1`, ….
 fn job(name: &str, script: &str, more: &str) -> String {
-    // A manifest has a meaning of its own for dollars.
+    // Manifests interpolate `$`.
     let command = json!(["/bin/sh", "-c", script.replace('$', "$$")]);
     format!(
         "  {name}:\n    command: {command}\n    annotations: {{ SlimFaas/Job: \"true\", SlimFaas/DefaultVisibility: Public{more}\n"
@@ -68,14 +87,17 @@ fn logs(gateway: &Gateway, name: &str, id: &str) -> Result<String> {
 
 #[test]
 fn a_run_is_a_process_with_its_arguments_and_variables_and_is_forgotten_later() -> Result<()> {
-    let script = "echo \"$0 $1 $WORD $SLIMFAAS_JOB_NAME\"; sleep 1; echo done >&2";
-    let more = ", SlimFaas/JobEnvironmentsWhitelist: WORD }\n    environment: { WORD: manifest }\n    ttlSecondsAfterFinished: 2";
-    let gateway = gateway(&job("report", script, more))?;
+    let gate = ScriptGate::new()?;
+    let script = format!("echo \"$0 $1 $WORD $SLIMFAAS_JOB_NAME\"; {}; echo done >&2", gate.wait());
+    let more = ", SlimFaas/JobEnvironmentsWhitelist: WORD }\n    environment: { WORD: manifest }\n    \
+        ttlSecondsAfterFinished: 6";
+    let gateway = gateway(&job("report", &script, more))?;
     let body = r#"{"Args": ["one", "two words"], "Environments": [{"Name": "WORD", "Value": "asked"}]}"#;
     let id = run(&gateway, "REPORT", body)?;
     let row = wait_status(&gateway, "report", &id, "Running")?;
     assert_eq!(row["PositionInQueue"], -1);
     assert!(row["Name"].as_str().is_some_and(|name| name.starts_with("report-slimfaas-job-")), "{row}");
+    gate.open();
     let row = wait_status(&gateway, "report", &id, "Succeeded")?;
     assert!(row["StartTimestamp"].as_i64() >= row["InQueueTimestamp"].as_i64(), "{row}");
     assert_eq!(logs(&gateway, "report", &id)?, "one two words asked report\ndone\n");
@@ -85,7 +107,7 @@ fn a_run_is_a_process_with_its_arguments_and_variables_and_is_forgotten_later() 
 }
 
 #[test]
-fn a_failing_run_is_tried_again_as_often_as_it_says() -> Result<()> {
+fn retries_a_run_up_to_its_backoff_limit() -> Result<()> {
     let gateway = gateway(&job("flaky", "echo try; exit 3", " }\n    backoffLimit: 2"))?;
     let id = run(&gateway, "flaky", "{}")?;
     let row = wait_status(&gateway, "flaky", &id, "Failed")?;
@@ -117,13 +139,18 @@ fn a_run_is_deleted_whether_it_waits_or_runs() -> Result<()> {
 }
 
 #[test]
-fn no_more_run_at_once_than_may() -> Result<()> {
-    // Each run counts those beside it.
-    let script = "mkdir -p runs; touch runs/$$; ls runs | wc -l; sleep 0.3; rm runs/$$";
-    let gateway = gateway(&job("many", script, ", SlimFaas/NumberParallelJob: \"3\" }"))?;
+fn limits_concurrent_runs() -> Result<()> {
+    // Each run prints the number of concurrent runs.
+    let gate = ScriptGate::new()?;
+    let script = format!("mkdir -p runs; touch runs/$$; ls runs | wc -l; {}; sleep 0.3; rm runs/$$", gate.wait());
+    let gateway = gateway(&job("many", &script, ", SlimFaas/NumberParallelJob: \"3\" }"))?;
     let ids: Vec<String> = (0..20).map(|_| run(&gateway, "many", "{}")).collect::<Result<_>>()?;
+    for id in &ids[..3] {
+        eventually("the run's output", LIMIT, || Ok(logs(&gateway, "many", id)?.trim().parse::<u32>().ok()))?;
+    }
+    gate.open();
     let mut most = 0;
-    eventually("all have succeeded", Duration::from_secs(60), || {
+    eventually("all have succeeded", LIMIT, || {
         let rows = rows(&gateway, "many")?;
         let count = |status: &str| rows.iter().filter(|row| row["Status"] == status).count();
         most = most.max(count("Running") + count("Pending"));
@@ -138,31 +165,38 @@ fn no_more_run_at_once_than_may() -> Result<()> {
 
 #[test]
 fn a_log_is_followed_while_it_is_written() -> Result<()> {
-    let gateway = gateway(&job("talker", "for i in 1 2 3; do echo $i; sleep 0.5; done", " }"))?;
+    let gate = ScriptGate::new()?;
+    let gateway = gateway(&job("talker", &format!("echo 1; {}; echo 2; echo 3", gate.wait()), " }"))?;
     let id = run(&gateway, "talker", "{}")?;
     wait_status(&gateway, "talker", &id, "Running")?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!("GET /job/talker/{id}/logs?follow=true HTTP/1.1\r\nhost: jobs\r\n\r\n"))?;
     let head = connection.head()?;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    let mut chunks = Vec::new();
+    let mut chunks = vec![String::from_utf8(connection.chunk()?.context("output before the run ends")?)?];
+    gate.open();
     while let Some(chunk) = connection.chunk()? {
         chunks.push(String::from_utf8(chunk)?);
     }
     assert_eq!(chunks.concat(), "1\n2\n3\n");
-    assert!(chunks.len() >= 2, "it came at once, at its end: {chunks:?}");
+
     Ok(())
 }
 
 #[test]
 fn a_run_waits_for_the_functions_it_depends_on() -> Result<()> {
-    let functions = "functions:\n  fib:\n    command: [\"${SLIMFAAS_EXE}\", example-function]\n    environment: { FUNCTION_NAME: fib, \
-                     START_DELAY_MS: \"1500\" }\n    annotations: { SlimFaas/Function: \"true\" }\n";
+    let gate = ScriptGate::new()?;
+    let command =
+        json!(["/bin/sh", "-c", format!("{}; exec \"$$0\" example-function", gate.wait()), "${SLIMFAAS_EXE}"]);
+    let functions =
+        format!("functions:\n  fib:\n    command: {command}\n    annotations: {{ SlimFaas/Function: \"true\" }}\n");
     let jobs =
         job("report", "echo ran", ", SlimFaas/DependsOn: fib }") + &job("typo", "true", ", SlimFaas/DependsOn: fob }");
-    let gateway = gateway_with(functions, &jobs, &[])?;
+    let gateway = gateway_with(&functions, &jobs, &[])?;
     let (id, never) = (run(&gateway, "report", "{}")?, run(&gateway, "typo", "{}")?);
+    gateway.wait_for_log("started pod=fib-0")?;
     wait_status(&gateway, "report", &id, "Queued")?;
+    gate.open();
     wait_status(&gateway, "report", &id, "Succeeded")?;
     let status: Value = serde_json::from_slice(&gateway.get("/status-function/fib")?.body)?;
     assert_eq!(status["NumberReady"], 1);
@@ -171,7 +205,7 @@ fn a_run_waits_for_the_functions_it_depends_on() -> Result<()> {
 }
 
 #[test]
-fn what_waits_and_what_is_scheduled_outlives_the_gateway() -> Result<()> {
+fn queued_runs_and_schedules_survive_a_restart() -> Result<()> {
     let jobs = job("report", "sleep 1000", " }");
     let mut gateway = gateway(&jobs)?;
     let (running, waiting) = (run(&gateway, "report", "{}")?, run(&gateway, "report", "{}")?);
@@ -180,7 +214,7 @@ fn what_waits_and_what_is_scheduled_outlives_the_gateway() -> Result<()> {
     assert_eq!(schedule.status, 201);
     let schedules = gateway.get("/job-schedules/report")?.text();
     gateway.restart()?;
-    // Its process is gone, which is seen in the end; then the other's turn has come.
+    // The new gateway detects that the process is gone, and starts the queued run.
     let row = wait_status(&gateway, "report", &running, "Failed")?;
     assert!(row["Reason"].as_str().is_some_and(|reason| reason.contains("vanished")), "{row}");
     wait_status(&gateway, "report", &waiting, "Running")?;
@@ -190,22 +224,24 @@ fn what_waits_and_what_is_scheduled_outlives_the_gateway() -> Result<()> {
 
 #[test]
 fn schedules_of_all_kinds_fire_each_minute() -> Result<()> {
+    let minute = || chrono::Utc::now().timestamp().unsigned_abs() / 60;
+    let first_minute = minute();
     let annotation = r#", SlimFaas/Schedules: '[{"Schedule": "* * * * *", "Args": ["configured"]}]' }"#;
     let gateway = gateway(&job("ticker", "echo $0", annotation))?;
     let body = r#"{"Schedule": "* * * * *", "TimeZone": "Europe/Paris", "Args": ["asked"]}"#;
     assert_eq!(send(&gateway, "POST", "/job-schedules/ticker", body)?.status, 201);
-    let mut outputs = eventually("both have fired and run", Duration::from_secs(75), || {
+    let expected = ["asked\n", "configured\n"].map(str::to_owned);
+    let outputs = eventually("a run of each schedule", Duration::from_secs(60) + LIMIT, || {
         let rows = rows(&gateway, "ticker")?;
-        let done: Vec<_> = rows.iter().filter(|row| row["Status"] == "Succeeded").collect();
-        if done.len() < 2 {
-            return Ok(None);
-        }
-        let output = |row: &&Value| logs(&gateway, "ticker", row["Id"].as_str().unwrap_or_default());
-        done.iter().map(output).collect::<Result<Vec<String>>>().map(Some)
+        let done = rows.iter().filter(|row| row["Status"] == "Succeeded");
+        let output = |row: &Value| logs(&gateway, "ticker", row["Id"].as_str().unwrap_or_default());
+        let outputs = done.map(output).collect::<Result<Vec<String>>>()?;
+        Ok(expected.iter().all(|text| outputs.contains(text)).then_some(outputs))
     })?;
-    outputs.sort();
-    assert_eq!(outputs, ["asked\n", "configured\n"]);
-    assert_eq!(gateway.metric("slimfaas_job_schedules_fired_total", &[])?, 2);
+    let fired = gateway.metric("slimfaas_job_schedules_fired_total", &[])?;
+    // Each schedule fires once per minute, and a minute may begin before the second schedule exists.
+    let allowed = 2..=2 * (minute() - first_minute);
+    assert!(allowed.contains(&fired) && allowed.contains(&(outputs.len() as u64)), "{fired} fired: {outputs:?}");
     Ok(())
 }
 

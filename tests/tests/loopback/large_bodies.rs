@@ -14,7 +14,7 @@ use super::nodes::{Nodes, wait_voters};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
-/// What a gateway takes that streams a body each way, and not what the body takes.
+/// Maximum resident memory in KiB; a gateway that buffered a body would exceed it.
 const MEMORY_KIB_MAX: u64 = 64 * 1024;
 
 fn gateway<'a>(function: SocketAddr, dir: &Scratch) -> Fixed<'a> {
@@ -54,7 +54,7 @@ fn head(length: usize) -> String {
     format!("POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n")
 }
 
-/// Begins a body without a length, and sends this much of it.
+/// Starts a chunked request and sends `bytes` without ending the body.
 fn begin_chunks(gateway: &Gateway, bytes: &[u8]) -> Result<Connection> {
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n")?;
@@ -67,7 +67,7 @@ fn begin_chunks(gateway: &Gateway, bytes: &[u8]) -> Result<Connection> {
 #[test]
 fn a_large_body_is_streamed_both_ways() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(backend.address, &dir).start()?;
+    let gateway = gateway(backend.address, &dir).start_ready()?;
     let body = content(48 * MIB);
     let answer = client::post(gateway.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
@@ -79,10 +79,8 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     let peak = gateway.peak_memory()?;
     assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
     // Another task updates the counter.
-    eventually("it is counted", LIMIT, || {
-        Ok((gateway.metric("slimfaas_bodies_uploaded_total", &[])? == 1).then_some(()))
-    })?;
-    assert_eq!(gateway.metric("slimfaas_bodies_bytes", &[])?, 0);
+    gateway.wait_for_metric("slimfaas_bodies_uploaded_total", &[], 1)?;
+    gateway.wait_for_metric("slimfaas_bodies_bytes", &[], 0)?;
 
     // A chunked body has no announced length.
     let mut connection = begin_chunks(&gateway, &body[..3 * MIB + 1])?;
@@ -98,17 +96,17 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
 #[test]
 fn an_accepted_large_body_survives_a_kill() -> Result<()> {
     let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
-    let first = gateway(function, &dir).start()?;
+    let first = gateway(function, &dir).start_ready()?;
     let body = content(8 * MIB + 7);
     for path in ["/async-function/f/1", "/async-function/f/2"] {
         assert_eq!(client::post(first.address, path, &body)?.status, 202);
     }
-    // One is on its way when the gateway is killed.
+    // One upload is in progress when the gateway is killed.
     let mut begun = Connection::open(first.address)?;
     begun.send(head(8 * MIB))?;
     begun.send(&body[..4 * MIB])?;
     eventually("it is being written", LIMIT, || Ok((files(&dir)? == 3).then_some(())))?;
-    // Dropping a gateway is a kill -9.
+    // Dropping a gateway sends SIGKILL.
     drop(first);
     let backend = Backend::start_at(function, |_| ok("done"))?;
     let _second = gateway(function, &dir).start()?;
@@ -119,17 +117,17 @@ fn an_accepted_large_body_survives_a_kill() -> Result<()> {
 }
 
 #[test]
-fn every_try_gets_the_whole_body() -> Result<()> {
+fn every_attempt_gets_the_whole_body() -> Result<()> {
     let dir = Scratch::new("store")?;
     let backend = Backend::start(|request| match request.header("slimfaas-try-number") {
         Some("1") => keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n"),
         _ => ok("done"),
     })?;
-    let gateway = gateway(backend.address, &dir).start()?;
+    let gateway = gateway(backend.address, &dir).start_ready()?;
     let body = content(2 * MIB);
     assert_eq!(client::post(gateway.address, "/async-function/f/x", &body)?.status, 202);
-    let tries = requests(&backend, 2)?;
-    assert!(tries.iter().all(|request| request.body == body), "another body");
+    let attempts = requests(&backend, 2)?;
+    assert!(attempts.iter().all(|request| request.body == body), "another body");
     until_no_files(&dir)
 }
 
@@ -139,7 +137,7 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
     let gateway = gateway(function, &dir)
         .set("SlimFaas__Queue__BodyBytes", "2MiB")
         .set("SlimFaas__Queue__BytesPerFunction", "3MiB")
-        .start()?;
+        .start_ready()?;
     let too_large = client::request(gateway.address, &head(2 * MIB + 1))?;
     assert_eq!(too_large.status, 413, "{}", too_large.text());
     let exact = content(2 * MIB);
@@ -167,7 +165,7 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
 fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
     let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
     let body = content(MIB);
-    let first = gateway(function, &dir).start()?;
+    let first = gateway(function, &dir).start_ready()?;
     assert_eq!(client::post(first.address, "/async-function/f/x", &body)?.status, 202);
     drop(first);
     let full = gateway(function, &dir).set("SlimFaas__Queue__DiskReserveBytes", "1000TiB").start()?;
@@ -175,16 +173,16 @@ fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
         let answer = client::request(full.address, &head(length))?;
         assert_eq!((answer.status, answer.header("retry-after")), (507, Some("30")), "{}", answer.text());
     }
-    assert_eq!(full.metric("slimfaas_rejections_total", &["storage-full"])?, 2);
+    full.wait_for_metric("slimfaas_rejections_total", &["storage-full"], 2)?;
     let backend = Backend::start_at(function, |_| ok("done"))?;
     assert!(requests(&backend, 1)?[0].body == body, "another body");
     until_no_files(&dir)
 }
 
 #[test]
-fn an_upload_that_breaks_off_leaves_nothing() -> Result<()> {
+fn an_aborted_upload_leaves_no_file() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let gateway = gateway(backend.address, &dir).start()?;
+    let gateway = gateway(backend.address, &dir).start_ready()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(head(2 * MIB))?;
     connection.send(content(MIB))?;
@@ -200,22 +198,22 @@ fn an_upload_that_breaks_off_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn what_one_of_three_took_is_delivered_without_it() -> Result<()> {
+fn delivers_a_body_accepted_by_a_killed_peer() -> Result<()> {
     let (function, scratch) = (loopback(claim_ports(1)?), Scratch::new("nodes")?);
     let nodes = Nodes::new(function, &scratch)?;
-    let (taker, others) = (nodes.start(0)?, [nodes.start(1)?, nodes.start(2)?]);
-    for gateway in others.iter().chain([&taker]) {
+    let (receiver, others) = (nodes.start(0)?, [nodes.start(1)?, nodes.start(2)?]);
+    for gateway in others.iter().chain([&receiver]) {
         wait_voters(gateway, 3)?;
     }
     let body = content(16 * MIB + 3);
-    let answer = client::post(taker.address, "/async-function/f/x", &body)?;
+    let answer = client::post(receiver.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
-    // Dropping a gateway is a kill -9.
-    drop(taker);
+    // Dropping a gateway sends SIGKILL.
+    drop(receiver);
     let backend = Backend::start_at(function, |_| ok("done"))?;
     assert!(requests(&backend, 1)?[0].body == body, "another body");
     for gateway in &others {
-        eventually("the body is removed", LIMIT, || Ok((gateway.metric("slimfaas_bodies", &[])? == 0).then_some(())))?;
+        gateway.wait_for_metric("slimfaas_bodies", &[], 0)?;
         let peak = gateway.peak_memory()?;
         assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
     }

@@ -13,7 +13,7 @@ use super::backend::{Backend, Reply, ok};
 use super::client::{self, Answer, Connection, eventually, status_of};
 use super::gateway::{Fixed, Gateway};
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// A function that holds its responses until the test releases them, and counts concurrent requests.
 struct Gate {
@@ -46,7 +46,7 @@ impl Gate {
         Ok(Self { backend, state })
     }
 
-    /// Lets this many more answers out.
+    /// Releases `count` more responses.
     fn open(&self, count: usize) {
         *self.state.allowed.lock().unwrap_or_else(PoisonError::into_inner) += count;
         self.state.changed.notify_all();
@@ -57,18 +57,18 @@ impl Gate {
     }
 }
 
-/// Calls in a row, each of which is on its way before the next begins, while `then` runs; then their answers.
+/// Starts `count` calls, each after the previous one has arrived, runs `then`, and returns the responses.
 fn call_in_order(
     gateway: &Gateway,
     count: usize,
-    on_its_way: impl Fn(usize) -> Result<bool>,
+    has_arrived: impl Fn(usize) -> Result<bool>,
     then: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<Answer>> {
     scope(|scope| {
         let mut calls = Vec::new();
         for number in 0..count {
             calls.push(scope.spawn(move || gateway.get(format!("/function/f/{number}"))));
-            eventually("the call on its way", LIMIT, || Ok(on_its_way(number + 1)?.then_some(())))?;
+            eventually("the call on its way", LIMIT, || Ok(has_arrived(number + 1)?.then_some(())))?;
         }
         then()?;
         calls.into_iter().map(|call| call.join().unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))).collect()
@@ -80,12 +80,12 @@ fn gauge(gateway: &Gateway, name: &str) -> Result<usize> {
 }
 
 #[test]
-fn calls_over_the_parallel_limit_wait_in_order() -> Result<()> {
+fn calls_over_the_concurrency_limit_wait_in_order() -> Result<()> {
     for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
         let gate = Gate::start()?;
         let gateway = gate.gateway(&json!({ limit: "3" })).start()?;
-        let on_its_way = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
-        let answers = call_in_order(&gateway, 10, on_its_way, || {
+        let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
+        let answers = call_in_order(&gateway, 10, has_arrived, || {
             assert_eq!((gauge(&gateway, "in_flight")?, gauge(&gateway, "waiting")?), (3, 7));
             for done in 1..=10_usize {
                 gate.open(1);
@@ -111,18 +111,18 @@ fn calls_over_the_parallel_limit_wait_in_order() -> Result<()> {
 }
 
 #[test]
-fn only_so_many_calls_wait() -> Result<()> {
+fn limits_waiting_calls() -> Result<()> {
     let gate = Gate::start()?;
     let gateway = gate
         .gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" }))
         .set("SlimFaas__Limits__WaitingPerFunction", 2)
         .start()?;
-    let on_its_way = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
-    let answers = call_in_order(&gateway, 3, on_its_way, || {
+    let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
+    let answers = call_in_order(&gateway, 3, has_arrived, || {
         let refused = gateway.get("/function/f/one-too-many")?;
         assert_eq!((refused.status, refused.header("retry-after")), (503, Some("5")));
         assert!(refused.text().contains("urn:slimfaas:problem:too-many-waiting"), "{}", refused.text());
-        assert!(refused.text().contains("2 requests wait for this function already"), "{}", refused.text());
+        assert!(refused.text().contains("2 requests are already waiting for this function"), "{}", refused.text());
         assert_eq!(gauge(&gateway, "waiting")?, 2);
         gate.open(3);
         Ok(())
@@ -133,7 +133,7 @@ fn only_so_many_calls_wait() -> Result<()> {
 }
 
 #[test]
-fn a_slot_is_waited_for_only_so_long() -> Result<()> {
+fn waiting_for_a_slot_times_out() -> Result<()> {
     let gate = Gate::start()?;
     let gateway = gate
         .gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" }))
@@ -159,11 +159,11 @@ fn a_slot_is_waited_for_only_so_long() -> Result<()> {
 }
 
 #[test]
-fn a_waiting_caller_that_goes_away_leaves_its_place() -> Result<()> {
+fn a_disconnected_caller_stops_waiting() -> Result<()> {
     let gate = Gate::start()?;
     let gateway = gate.gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" })).start()?;
-    let on_its_way = |count| Ok(gauge(&gateway, "in_flight")? == count);
-    call_in_order(&gateway, 1, on_its_way, || {
+    let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? == count);
+    call_in_order(&gateway, 1, has_arrived, || {
         let mut leaving = Connection::open(gateway.address)?;
         leaving.send("GET /function/f/leaving HTTP/1.1\r\nHost: h\r\n\r\n")?;
         let waiting =
@@ -185,7 +185,7 @@ fn a_waiting_caller_that_goes_away_leaves_its_place() -> Result<()> {
 }
 
 #[test]
-fn a_body_is_only_so_long() -> Result<()> {
+fn rejects_body_over_limit() -> Result<()> {
     const BYTES: usize = 1000;
     let backend = Backend::start(|request| ok(&request.body.len().to_string()))?;
     let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__BodyBytes", BYTES).start()?;
@@ -194,7 +194,7 @@ fn a_body_is_only_so_long() -> Result<()> {
     let over = client::post(gateway.address, "/function/f/x", &[b'a'; BYTES + 1])?;
     assert_eq!((over.status, over.header("connection")), (413, Some("close")));
     assert!(over.text().contains("larger than 1000 bytes"), "{}", over.text());
-    assert_eq!(backend.requests().len(), 1, "what says that it is too long is not forwarded");
+    assert_eq!(backend.requests().len(), 1, "a request with an excessive Content-Length was forwarded");
 
     let chunked = |chunks: &[usize]| {
         let chunks: String = chunks.iter().map(|length| format!("{length:x}\r\n{}\r\n", "a".repeat(*length))).collect();
@@ -205,12 +205,12 @@ fn a_body_is_only_so_long() -> Result<()> {
     assert_eq!(chunked(&[400, 601])?.status, 413);
     let whole = backend.requests().iter().filter(|request| request.is_whole).count();
     assert_eq!(whole, 2, "a body that was cut must not look whole");
-    assert_eq!(gateway.metric("slimfaas_rejections_total", &["body-too-large"])?, 2);
+    gateway.wait_for_metric("slimfaas_rejections_total", &["body-too-large"], 2)?;
     Ok(())
 }
 
 #[test]
-fn headers_are_only_so_long() -> Result<()> {
+fn rejects_headers_over_limit() -> Result<()> {
     let backend = Backend::start(|_| ok("fits"))?;
     let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__HeaderBytes", "16KiB").start()?;
     let with = |length: usize| {
@@ -218,7 +218,7 @@ fn headers_are_only_so_long() -> Result<()> {
         let value = "a".repeat(length - start.len() - 4);
         client::request(gateway.address, &format!("{start}{value}\r\n\r\n"))
     };
-    // hyper looks at whole reads: what it has buffered beyond the limit it refuses, what ends before is served.
+    // hyper checks the limit after each read.
     assert_eq!(with(16 * 1024 - 1)?.status, 200);
     assert_eq!(with(16 * 1024 + 1)?.status, 431);
     assert_eq!(with(15 * 1024)?.status, 200);
@@ -237,8 +237,9 @@ fn at_the_limit_of_connections_the_longest_unused_one_is_closed() -> Result<()> 
         connection.send(request)?;
         assert_eq!(connection.answer()?.text(), "served");
         served.push(connection);
-        // The gateway compares milliseconds, and notes the end of a call after its answer.
-        std::thread::sleep(Duration::from_millis(50));
+        // The gateway orders idle connections by a timestamp that it takes after the response, and that a client cannot
+        // observe without opening another connection.
+        std::thread::sleep(Duration::from_millis(500));
     }
     let mut fourth = Connection::open(gateway.address)?;
     fourth.send(request)?;
@@ -252,7 +253,7 @@ fn at_the_limit_of_connections_the_longest_unused_one_is_closed() -> Result<()> 
 }
 
 #[test]
-fn a_response_head_is_only_so_long() -> Result<()> {
+fn rejects_response_head_over_limit() -> Result<()> {
     let backend = Backend::start(|_| {
         let long = "a".repeat(256 * 1024);
         super::backend::keep(&format!("HTTP/1.1 200 OK\r\nx-long: {long}\r\ncontent-length: 0\r\n\r\n"))
@@ -264,9 +265,9 @@ fn a_response_head_is_only_so_long() -> Result<()> {
     Ok(())
 }
 
-/// Whatever becomes of a call, its slot is free for the next one.
+/// Every way in which a call can end releases its slot.
 #[test]
-fn a_slot_always_comes_back() -> Result<()> {
+fn always_releases_the_slot() -> Result<()> {
     let backend = Backend::start(|request| match request.target() {
         "/closes" => Reply::Close(Vec::new()),
         "/breaks-off" => Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart".to_vec()),
@@ -288,7 +289,7 @@ fn a_slot_always_comes_back() -> Result<()> {
         .function("f", format!("http://{}", backend.address), &annotations)
         .set("SlimFaas__Limits__BodyBytes", 1000)
         .set("SlimFaas__Limits__BodyRateGraceSeconds", 1)
-        .set("SlimFaas__Limits__SlotTimeoutSeconds", 10)
+        .set("SlimFaas__Limits__SlotTimeoutSeconds", 30)
         .start()?;
     let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\n";
     let big = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{}\r\n0\r\n", 2000, "a".repeat(2000));
@@ -312,13 +313,16 @@ fn a_slot_always_comes_back() -> Result<()> {
         let end = if more.contains("\r\n\r\n") { "" } else { "\r\n" };
         connection.send(format!("POST /function/f{target} HTTP/1.1\r\nHost: h\r\n{more}{end}"))?;
         if !leaves_early {
-            // Whatever it is, or nothing.
+            // The response, if any, does not matter.
             let _answer = connection.head();
         }
         drop(connection);
-        let next = gateway.get("/function/f/next")?;
+        // A busy machine may exceed the short response timeout; a leaked slot gives another rejection.
+        let next = eventually("a response", LIMIT, || {
+            Ok(Some(gateway.get("/function/f/next")?).filter(|next| !next.text().contains("response-timeout")))
+        })?;
         assert_eq!((next.status, next.text().as_str()), (200, "/next"), "after {target}");
     }
-    assert_eq!((gauge(&gateway, "in_flight")?, gauge(&gateway, "waiting")?), (0, 0));
-    Ok(())
+    gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
+    gateway.wait_for_metric("slimfaas_function_requests_waiting", &[], 0)
 }

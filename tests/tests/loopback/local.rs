@@ -8,9 +8,9 @@ use super::client::{self, eventually};
 use super::gateway::Gateway;
 
 /// Timeout for a process to start or end, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
-/// The repository's example, with the seconds after which its functions go back to zero.
+/// Starts the repository's example manifest with an idle timeout of `seconds`.
 fn example(seconds: u32) -> Result<Gateway> {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../slimfaas.local.yaml");
     let text = std::fs::read_to_string(file)?;
@@ -19,7 +19,7 @@ fn example(seconds: u32) -> Result<Gateway> {
     Gateway::local_manifest(&text.replace(timeout, &shorter), &[])
 }
 
-/// What `/status-functions` answers when this many replicas of each function run.
+/// Returns the expected body of `/status-functions` for these replica counts.
 fn statuses(replicas: [u32; 3]) -> String {
     let [one, two, three] = replicas;
     format!(
@@ -59,12 +59,13 @@ fn is_running(pid: u32) -> bool {
 }
 
 #[test]
-fn a_call_starts_the_process_and_silence_ends_it() -> Result<()> {
+fn scales_from_zero_and_back_when_idle() -> Result<()> {
     let gateway = example(2)?;
     let before = gateway.get("/status-functions")?;
     assert_eq!((before.status, before.text()), (200, statuses([0, 0, 0])));
     assert_eq!(before.header("content-type"), Some("application/json; charset=utf-8"));
 
+    let in_flight = gateway.keep_awake("fibonacci1")?;
     let answer = gateway.get("/function/fibonacci1/hello/guillaume")?;
     assert_eq!((answer.status, answer.text().as_str()), (200, "Hello guillaume from fibonacci1-0\n"));
     assert_eq!(gateway.get("/status-functions")?.text(), statuses([1, 0, 0]));
@@ -73,18 +74,22 @@ fn a_call_starts_the_process_and_silence_ends_it() -> Result<()> {
     let pid = process_of(&gateway, "fibonacci1-0")?;
     assert!(is_running(pid));
 
+    drop(in_flight);
     wait_for_statuses(&gateway, [0, 0, 0])?;
     eventually("the end of the process", LIMIT, || Ok((!is_running(pid)).then_some(())))?;
 
     let again = gateway.get("/function/fibonacci1/hello/again")?;
-    assert_eq!((again.status, again.text().as_str()), (200, "Hello again from fibonacci1-0\n"));
-    assert_ne!(process_of(&gateway, "fibonacci1-0")?, pid);
+    // The new replica has another ordinal if the supervisor has not yet released the old one.
+    let text = again.text();
+    let pod = text.trim_end().strip_prefix("Hello again from ").with_context(|| again.without_date())?;
+    assert!(again.status == 200 && pod.starts_with("fibonacci1-"), "{text}");
+    assert_ne!(process_of(&gateway, pod)?, pid);
     Ok(())
 }
 
 #[test]
 fn both_ports_answer_and_say_that_they_are_ready() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     for address in [gateway.address, gateway.entrypoint()] {
         for (path, expected) in [("/health", "OK"), ("/ready", "READY")] {
             let answer = client::get(address, path)?;
@@ -96,8 +101,8 @@ fn both_ports_answer_and_say_that_they_are_ready() -> Result<()> {
 }
 
 #[test]
-fn a_head_is_that_of_a_get() -> Result<()> {
-    let gateway = example(30)?;
+fn head_has_the_content_length_of_get() -> Result<()> {
+    let gateway = example(3600)?;
     for path in ["/health", "/ready", "/status-functions", "/status-function/fibonacci1"] {
         let whole = gateway.get(path)?;
         let mut connection = client::Connection::open(gateway.address)?;
@@ -111,7 +116,7 @@ fn a_head_is_that_of_a_get() -> Result<()> {
 
 #[test]
 fn metrics_are_prometheus_text() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     assert_eq!(gateway.get("/function/fibonacci1/hello/you")?.status, 200);
     let answer = gateway.get("/metrics")?;
     assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
@@ -136,7 +141,7 @@ fn metrics_are_prometheus_text() -> Result<()> {
 
 #[test]
 fn functions_can_be_woken_without_a_call() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     for (method, target, status) in [
         ("GET", "/wake-function/unknown", 404),
         ("POST", "/wake-function/unknown", 404),
@@ -161,7 +166,7 @@ fn expected_length(answer: &client::Answer) -> Option<&str> {
 
 #[test]
 fn a_dependency_starts_first() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     let answer = gateway.get("/function/fibonacci3/hello/you")?;
     assert_eq!((answer.status, answer.text().as_str()), (200, "Hello you from fibonacci3-0\n"));
     wait_for_statuses(&gateway, [0, 1, 1])?;
@@ -173,7 +178,7 @@ fn a_dependency_starts_first() -> Result<()> {
 
 #[test]
 fn a_private_function_is_for_functions_only() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     assert_eq!(gateway.get("/function/fibonacci2/hello/outside")?.status, 404);
     // The rejected call must not start the function.
     assert_eq!(gateway.get("/status-functions")?.text(), statuses([0, 0, 0]));
@@ -185,8 +190,8 @@ fn a_private_function_is_for_functions_only() -> Result<()> {
 }
 
 #[test]
-fn nothing_is_left_behind() -> Result<()> {
-    let mut gateway = example(30)?;
+fn shutdown_stops_all_replicas() -> Result<()> {
+    let mut gateway = example(3600)?;
     assert_eq!(gateway.get("/function/fibonacci3/hello/you")?.status, 200);
     let pids = [process_of(&gateway, "fibonacci2-0")?, process_of(&gateway, "fibonacci3-0")?];
     assert!(pids.into_iter().all(is_running));
@@ -197,12 +202,12 @@ fn nothing_is_left_behind() -> Result<()> {
 
 #[test]
 fn a_process_that_crashes_is_started_again() -> Result<()> {
-    let gateway = example(30)?;
+    let gateway = example(3600)?;
     assert_eq!(gateway.get("/function/fibonacci1/hello/you")?.status, 200);
     let pid = process_of(&gateway, "fibonacci1-0")?;
     let crashed = gateway.get("/function/fibonacci1/crash")?;
     assert_eq!((crashed.status, crashed.header("retry-after")), (503, Some("1")));
-    // Until its end is known, a call may still be sent to it and get the 503 that it deserves.
+    // Until the gateway has noticed the exit, a call may still be sent to the process and get a 503.
     eventually("started again", LIMIT, || {
         Ok((gateway.log().matches("started pod=fibonacci1-0").count() == 2).then_some(()))
     })?;
@@ -213,7 +218,7 @@ fn a_process_that_crashes_is_started_again() -> Result<()> {
 }
 
 #[test]
-fn idle_processes_are_stopped_with_their_memory() -> Result<()> {
+fn freezes_and_thaws_idle_processes() -> Result<()> {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../slimfaas.local.yaml");
     let (timeout, frozen) = ("ReplicasMin: \"30\"", "ReplicasMin: \"1\"\n      SlimFaas/FreezeSeconds: \"3600\"");
     let gateway = Gateway::local_manifest(&std::fs::read_to_string(file)?.replace(timeout, frozen), &[])?;

@@ -14,7 +14,7 @@ use super::gateway::{Fixed, Gateway, claim_ports, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Not a secret: used only by this test.
+/// Peer key of these tests; it is not a secret.
 const KEY: &str = "loopback-loopback-loopback-loopback";
 
 const CALL: &str = "/async-function/f/x";
@@ -48,18 +48,12 @@ impl<'a> Nodes<'a> {
     }
 }
 
-fn wait_ready(gateway: &Gateway) -> Result<()> {
-    eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))
-}
-
 pub(super) fn wait_voters(gateway: &Gateway, voters: u64) -> Result<()> {
-    let seen = eventually(&format!("{voters} voters"), LIMIT, || {
-        Ok((gateway.metric("slimfaas_store_voters", &[])? == voters).then_some(()))
-    });
+    let seen = gateway.wait_for_metric("slimfaas_store_voters", &[], voters);
     seen.with_context(|| gateway.log())
 }
 
-/// Enqueues until it is accepted, and returns the element's id.
+/// Retries a request until it is queued, and returns its id.
 fn enqueue(address: SocketAddr, target: &str) -> Result<String> {
     eventually("accepted", LIMIT, || {
         let answer = client::get(address, target)?;
@@ -77,7 +71,7 @@ fn delivered(backend: &Backend) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_one_of_three_accepts_is_delivered_though_it_dies() -> Result<()> {
+fn delivers_requests_accepted_by_a_killed_peer() -> Result<()> {
     let (backend, scratch) = (Backend::start(|_| ok("done"))?, Scratch::new("nodes")?);
     let nodes = Nodes::new(backend.address, &scratch)?;
     let mut gateways = [0, 1, 2].map(|node| nodes.start(node).map(Some));
@@ -85,7 +79,7 @@ fn what_one_of_three_accepts_is_delivered_though_it_dies() -> Result<()> {
         gateways.iter().flatten().flatten().map(|gateway| gateway.address).collect()
     };
     for gateway in gateways.iter().flatten().flatten() {
-        wait_ready(gateway)?;
+        gateway.wait_until_ready()?;
         wait_voters(gateway, 3)?;
     }
     let mut accepted = BTreeSet::new();
@@ -93,7 +87,7 @@ fn what_one_of_three_accepts_is_delivered_though_it_dies() -> Result<()> {
         let addresses = running(&gateways);
         accepted.insert(enqueue(addresses[number % addresses.len()], CALL)?);
         if number == 30 {
-            // Whether or not it leads: both must be survived. Dropping it is kill -9.
+            // Dropping a gateway sends SIGKILL. It may or may not be the leader.
             drop(std::mem::replace(&mut gateways[0], Ok(None)));
         }
     }
@@ -106,7 +100,7 @@ fn what_one_of_three_accepts_is_delivered_though_it_dies() -> Result<()> {
     // It comes back with nothing on its disk, and becomes one of three again.
     std::fs::remove_dir_all(scratch.path().join("0"))?;
     let back = nodes.start(0)?;
-    wait_ready(&back)?;
+    back.wait_until_ready()?;
     wait_voters(&back, 3)?;
     let id = enqueue(back.address, CALL)?;
     eventually("its call is delivered", LIMIT, || Ok(delivered(&backend).contains(&id).then_some(())))
@@ -123,10 +117,8 @@ fn a_local_manifest_runs_three_nodes() -> Result<()> {
     for number in [0, 1, 2, 0, 1, 2] {
         enqueue(node(number), "/async-function/fib/hello/you")?;
     }
-    // From zero, through the function's own process.
-    eventually("six deliveries", LIMIT, || {
-        Ok((gateway.metric("slimfaas_async_succeeded_total", &[])? == 6).then_some(()))
-    })?;
+    // The deliveries wake the function.
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 6)?;
     for number in 0..3 {
         let answer = client::get(node(number), "/function/fib/hello/node")?;
         assert_eq!((answer.status, answer.text().as_str()), (200, "Hello node from fib-0\n"));

@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::process::{Scratch, run};
+use slimfaas_tests::require::skip_or_fail;
 
 use super::client::{self, eventually};
 use super::gateway::Gateway;
 
 const TOKEN: &str = "a-token-of-the-tests-that-everybody-may-know";
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 fn ask(gateway: &Gateway, method: &str, path: &str) -> Result<Value> {
     let head = format!("{method} {path} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
@@ -22,15 +23,19 @@ fn ask(gateway: &Gateway, method: &str, path: &str) -> Result<Value> {
     if answer.body.is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_slice(&answer.body)?) }
 }
 
-/// `make.sh` beside the files says what is in them.
+/// The script `make.sh` in the fixture's directory documents the store's contents.
 #[test]
 fn reads_everything_that_format_2_holds() -> Result<()> {
+    if let Some(tool) = ["tar", "gzip"].into_iter().find(|tool| Command::new(tool).arg("--help").output().is_err()) {
+        skip_or_fail("loopback", "reads_everything_that_format_2_holds", format!("{tool} is not installed"));
+        return Ok(());
+    }
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/store-format-2");
     let dir = Scratch::new("old-store")?;
     let mut unpack = Command::new("tar");
     unpack.args(["--extract", "--gzip", "--file"]).arg(fixture.join("store.tar.gz"));
-    let (unpacked, said) = run("tar", unpack.arg("--directory").arg(dir.path()), LIMIT, dir.path())?;
-    assert!(unpacked, "{said}");
+    let (unpacked, output) = run("tar", unpack.arg("--directory").arg(dir.path()), LIMIT, dir.path())?;
+    assert!(unpacked, "{output}");
     let token = dir.path().join("token");
     std::fs::write(&token, TOKEN)?;
     let manifest = std::fs::read_to_string(fixture.join("slimfaas.local.yaml"))?;
@@ -60,11 +65,10 @@ fn reads_everything_that_format_2_holds() -> Result<()> {
     let schedules = ask(&gateway, "GET", "/job-schedules/report")?;
     assert_eq!((&schedules[0]["Schedule"], &schedules[0]["Args"]), (&json!("0 0 29 2 *"), &json!(["asked"])));
 
-    // Their bodies too, of which one is a file that is checked before it is sent.
+    // Delivery reads the bodies; one is a body file, which is verified before it is sent.
     ask(&gateway, "POST", "/async-functions/paused/resume")?;
-    eventually("the queued requests are delivered", LIMIT, || {
-        Ok((gateway.metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""])? == 3).then_some(()))
-    })?;
-    assert_eq!(ask(&gateway, "GET", "/async-functions/paused/queue")?["Ready"], 0);
-    Ok(())
+    gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 3)?;
+    eventually("an empty queue", LIMIT, || {
+        Ok((ask(&gateway, "GET", "/async-functions/paused/queue")?["Ready"] == 0).then_some(()))
+    })
 }

@@ -12,7 +12,7 @@ use super::gateway::{Fixed, Gateway};
 
 const TOKEN: &str = "loopback-loopback-loopback-loopback";
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// Public and private operations, each with a schema of its own.
 fn document() -> String {
@@ -143,7 +143,7 @@ fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()>
     Ok(())
 }
 
-/// Documents of 2,000,000 bytes: 33 of them are within 64 MiB.
+/// The budget of 64 MiB holds 33 documents of 2,000,000 bytes.
 #[test]
 fn documents_are_kept_up_to_their_limit() -> Result<()> {
     const FUNCTIONS: usize = 36;
@@ -191,10 +191,11 @@ fn sleeping_functions_keep_their_document() -> Result<()> {
     assert_eq!(paths(&gateway.get("/openapi.json")?)?, Vec::<String>::new());
     assert!(is_asleep(&gateway)?);
 
-    assert_eq!(gateway.get("/function/fun/hello/you")?.status, 200);
+    let in_flight = gateway.keep_awake("fun")?;
     let expected =
         ["/function/fun/fibonacci", "/function/fun/headers", "/function/fun/hello/{name}", "/function/fun/slow"];
     await_paths(&gateway, &expected)?;
+    drop(in_flight);
     // Requests for documents do not keep it awake.
     eventually("sleep", LIMIT, || {
         gateway.get("/openapi.json")?;

@@ -1,4 +1,4 @@
-//! Calls that are tried again: on another replica when nothing was sent, or where the function's owner asks for it.
+//! Retries of synchronous calls: on another replica if nothing was sent, or as the function's policy says.
 
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,19 +12,21 @@ use super::backend::{Backend, Reply, keep, ok};
 use super::client::{self, Connection, eventually};
 use super::gateway::{Fixed, Gateway, loopback};
 
-/// Most bytes of a body that can be sent a second time.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Maximum size in bytes of a body that can be retried.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
 
 const UNAVAILABLE: &str = "HTTP/1.1 503 Service Unavailable\r\nx-own: 1\r\ncontent-length: 4\r\n\r\nbusy";
 
-/// Before a function with two further attempts, at once, after a 503 or a failure.
+/// Starts a gateway that retries twice, without delay, after a 503 or a connection failure.
 fn start(backend: &Backend) -> Result<Gateway> {
     let configuration = r#"{"DefaultSync":{"TimeoutRetries":[0,0],"HttpStatusRetries":[503]}}"#;
     let annotations = json!({ "SlimFaas/Configuration": configuration });
     Fixed::new().function("f", format!("http://{}", backend.address), &annotations).start()
 }
 
-/// Fails this many times.
+/// Starts a function that responds with `reply` to the first `times` requests.
 fn start_failing(times: usize, reply: fn() -> Reply) -> Result<Backend> {
     let count = AtomicUsize::new(0);
     Backend::start(move |request| {
@@ -34,7 +36,7 @@ fn start_failing(times: usize, reply: fn() -> Reply) -> Result<Backend> {
 }
 
 #[test]
-fn listed_failures_are_tried_again_with_the_same_request() -> Result<()> {
+fn retries_configured_failures_with_the_same_request() -> Result<()> {
     let unavailable: fn() -> Reply = || keep(UNAVAILABLE);
     for reply in [unavailable, || Reply::Close(Vec::new())] {
         let backend = start_failing(2, reply)?;
@@ -46,15 +48,15 @@ fn listed_failures_are_tried_again_with_the_same_request() -> Result<()> {
         for request in &seen {
             assert_eq!((&request.head, &request.body[..]), (&seen[0].head, &b"the body"[..]));
         }
-        assert_eq!(gateway.metric("slimfaas_sync_retries_total", &[])?, 2);
-        assert_eq!(gateway.metric("slimfaas_function_requests_total", &[])?, 1, "it is one call");
-        assert_eq!(gateway.metric("slimfaas_function_requests_in_flight", &[])?, 0);
+        gateway.wait_for_metric("slimfaas_sync_retries_total", &[], 2)?;
+        gateway.wait_for_metric("slimfaas_function_requests_total", &[], 1)?;
+        gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
     }
     Ok(())
 }
 
 #[test]
-fn the_last_attempts_answer_is_the_answer() -> Result<()> {
+fn returns_the_response_of_the_last_attempt() -> Result<()> {
     let backend = start_failing(usize::MAX, || keep(UNAVAILABLE))?;
     let gateway = start(&backend)?;
     let answer = gateway.get("/function/f/x")?;
@@ -65,7 +67,7 @@ fn the_last_attempts_answer_is_the_answer() -> Result<()> {
 }
 
 #[test]
-fn other_statuses_are_answers() -> Result<()> {
+fn does_not_retry_other_statuses() -> Result<()> {
     let backend = start_failing(1, || keep("HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))?;
     let gateway = start(&backend)?;
     assert_eq!(gateway.get("/function/f/x")?.status, 500);
@@ -116,16 +118,16 @@ fn a_dead_address_costs_no_call() -> Result<()> {
     )?;
     assert_eq!(gateway.get("/function/fun/hello/you")?.status, 200);
     let ready = || gateway.metric("slimfaas_autoscaler_ready_replicas", &[]);
-    eventually("two replicas", Duration::from_secs(30), || Ok((ready()? == 2).then_some(())))?;
+    eventually("two replicas", LIMIT, || Ok((ready()? == 2).then_some(())))?;
     assert_eq!(gateway.get("/function/fun/crash")?.status, 503);
-    eventually("one address dead", Duration::from_secs(30), || {
+    eventually("one address dead", LIMIT, || {
         let log = gateway.log();
         let ports = log.lines().filter(|line| line.contains("started pod=")).filter_map(|line| line.rsplit('=').next());
         let refuses = |port: &u16| TcpStream::connect(loopback(*port)).is_err();
         Ok((ports.filter_map(|port| port.parse().ok()).filter(refuses).count() == 1).then_some(()))
     })?;
     for _ in 0..12 {
-        // At once, so that both are in use; again and again, so that the dead one is tried again.
+        // Concurrent calls use both replicas; the rounds outlast the time for which the dead one is avoided.
         scope(|scope| {
             let calls: Vec<_> = (0..10).map(|_| scope.spawn(|| gateway.get("/function/fun/slow?ms=50"))).collect();
             for call in calls {
@@ -143,7 +145,7 @@ fn a_dead_address_costs_no_call() -> Result<()> {
 }
 
 /// Answers one request per connection, and closes it on the next.
-fn start_tiring() -> Result<Backend> {
+fn start_closing_on_reuse() -> Result<Backend> {
     let served = std::sync::Mutex::new(std::collections::BTreeSet::new());
     Backend::start(move |request| {
         let is_first = served.lock().expect("no thread panics with it").insert(request.connection);
@@ -159,21 +161,23 @@ fn a_call_that_ends_one_replica_is_not_offered_to_another() -> Result<()> {
     )?;
     assert_eq!(gateway.get("/function/fun/hello/you")?.status, 200);
     let ready = || gateway.metric("slimfaas_autoscaler_ready_replicas", &[]);
-    eventually("three replicas", Duration::from_secs(30), || Ok((ready()? == 3).then_some(())))?;
+    eventually("three replicas", LIMIT, || Ok((ready()? == 3).then_some(())))?;
     let mut client = Connection::open(gateway.address)?;
     for path in ["hello/1", "hello/2", "hello/3", "crash"] {
         // On one connection, so that the last call goes over a kept one to its function.
         client.send(format!("GET /function/fun/{path} HTTP/1.1\r\nhost: h\r\n\r\n"))?;
         assert_eq!(client.answer()?.status, if path == "crash" { 503 } else { 200 });
     }
-    std::thread::sleep(Duration::from_millis(500));
+    eventually("the replica is restarted", LIMIT, || {
+        Ok((gateway.log().matches("started pod=").count() > 3).then_some(()))
+    })?;
     assert_eq!(gateway.log().matches("process exited unexpectedly").count(), 1, "{}", gateway.log());
     Ok(())
 }
 
 #[test]
-fn a_kept_connection_that_closes_under_a_request_costs_nothing_that_can_be_repeated() -> Result<()> {
-    let backend = start_tiring()?;
+fn retries_idempotent_requests_on_a_stale_connection() -> Result<()> {
+    let backend = start_closing_on_reuse()?;
     let gateway = Fixed::new().function("f", format!("http://{}", backend.address), &json!({})).start()?;
     // One connection of the client's, so that one core and its connections serve all of it.
     let mut client = Connection::open(gateway.address)?;

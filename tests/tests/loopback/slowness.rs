@@ -1,6 +1,6 @@
-//! Clients that take their time get only so much of it.
+//! Timeouts for slow and idle clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 
@@ -8,8 +8,9 @@ use super::backend::{Backend, ok};
 use super::client::{Connection, status_of};
 use super::gateway::{Fixed, Gateway};
 
-/// Much more than any limit that these tests set, much less than the defaults.
-const SOON: Duration = Duration::from_secs(10);
+/// Deadline for the gateway to close a connection. It is just below the default header timeout, so that a gateway
+/// that ignores the configured timeout fails.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(29);
 
 fn start(options: &[(&'static str, &str)]) -> Result<(Gateway, Backend)> {
     let backend = Backend::start(|_| ok("answered"))?;
@@ -17,9 +18,9 @@ fn start(options: &[(&'static str, &str)]) -> Result<(Gateway, Backend)> {
     Ok((gateway.start()?, backend))
 }
 
-/// Sends `first`, then `piece` every 100 ms, until the gateway closes. Returns what it said.
+/// Sends `first`, then `piece` every 100 ms, until the gateway closes. Returns all received bytes.
 fn drip(gateway: &Gateway, first: &str, piece: &str) -> Result<String> {
-    let mut connection = Connection::open(gateway.address)?;
+    let mut connection = Connection::open_within(gateway.address, CLOSE_TIMEOUT)?;
     connection.send(first)?;
     let mut writer = connection.stream().try_clone()?;
     let (piece, count) = (piece.to_owned(), if piece.is_empty() { 0 } else { 600 });
@@ -32,43 +33,44 @@ fn drip(gateway: &Gateway, first: &str, piece: &str) -> Result<String> {
             }
         }
     });
-    let begin = Instant::now();
-    let said = String::from_utf8_lossy(&connection.rest()?).into_owned();
-    assert!(begin.elapsed() < SOON, "closed only after {:?}", begin.elapsed());
+
+    let output = String::from_utf8_lossy(&connection.rest()?).into_owned();
+
     drop(connection);
     assert!(dripping.join().is_ok());
-    Ok(said)
+    Ok(output)
 }
 
 #[test]
-fn slow_headers_are_cut() -> Result<()> {
+fn slow_headers_time_out() -> Result<()> {
     let (gateway, backend) = start(&[("SlimFaas__Limits__HeadersTimeoutSeconds", "1")])?;
-    let said = drip(&gateway, "GET /function/f/x HTTP/1.1\r\nHost: h\r\n", "X-A: b\r\n")?;
-    assert!(said.is_empty() || status_of(&said)? == 408, "{said}");
+    let output = drip(&gateway, "GET /function/f/x HTTP/1.1\r\nHost: h\r\n", "X-A: b\r\n")?;
+    assert!(output.is_empty() || status_of(&output)? == 408, "{output}");
     assert_eq!(backend.requests(), []);
     Ok(())
 }
 
 #[test]
-fn slow_bodies_are_cut_with_a_408() -> Result<()> {
+fn slow_bodies_get_408() -> Result<()> {
     let (gateway, _backend) =
-        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "1"), ("SlimFaas__Limits__BodyBytesPerSecond", "1000")])?;
+        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "1"), ("SlimFaas__Limits__BodyBytesPerSecond", "10000")])?;
     let head = "POST /function/f/x HTTP/1.1\r\nHost: h\r\n";
-    let said = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), "slow")?;
-    assert_eq!(status_of(&said)?, 408, "{said}");
-    assert!(said.contains("urn:slimfaas:problem:body-too-slow"), "{said}");
-    let said = drip(&gateway, &format!("{head}Transfer-Encoding: chunked\r\n\r\n"), "1\r\na\r\n")?;
-    assert_eq!(status_of(&said)?, 408, "{said}");
-    let said = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), "")?;
-    assert_eq!(status_of(&said)?, 408, "{said}");
-    assert_eq!(gateway.metric("slimfaas_rejections_total", &["body-too-slow"])?, 3);
+    // 1,000 bytes per second: above the default minimum, and below the configured one.
+    let output = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), &"slow".repeat(25))?;
+    assert_eq!(status_of(&output)?, 408, "{output}");
+    assert!(output.contains("urn:slimfaas:problem:body-too-slow"), "{output}");
+    let output = drip(&gateway, &format!("{head}Transfer-Encoding: chunked\r\n\r\n"), "1\r\na\r\n")?;
+    assert_eq!(status_of(&output)?, 408, "{output}");
+    let output = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), "")?;
+    assert_eq!(status_of(&output)?, 408, "{output}");
+    gateway.wait_for_metric("slimfaas_rejections_total", &["body-too-slow"], 3)?;
     Ok(())
 }
 
 #[test]
 fn a_body_at_the_rate_passes() -> Result<()> {
     let (gateway, _backend) =
-        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "1"), ("SlimFaas__Limits__BodyBytesPerSecond", "1000")])?;
+        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "2"), ("SlimFaas__Limits__BodyBytesPerSecond", "200")])?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 8000\r\n\r\n")?;
     for _ in 0..20 {
@@ -80,12 +82,12 @@ fn a_body_at_the_rate_passes() -> Result<()> {
 }
 
 #[test]
-fn slow_first_bytes_are_cut() -> Result<()> {
+fn slow_first_bytes_time_out() -> Result<()> {
     let (gateway, backend) = start(&[("SlimFaas__Limits__HeadersTimeoutSeconds", "1")])?;
     // The beginning of what could be HTTP/2, then of what could be anything, then nothing at all.
     for first in ["PRI * HTTP/2.0\r\n", "P", ""] {
-        let said = drip(&gateway, first, "")?;
-        assert!(said.is_empty() || status_of(&said)? == 408, "{first:?}: {said}");
+        let output = drip(&gateway, first, "")?;
+        assert!(output.is_empty() || status_of(&output)? == 408, "{first:?}: {output}");
     }
     assert_eq!(backend.requests(), []);
     Ok(())
@@ -109,23 +111,23 @@ fn a_pause_between_requests_is_not_a_slow_request() -> Result<()> {
 #[test]
 fn an_unused_connection_is_closed() -> Result<()> {
     let (gateway, _backend) = start(&[("SlimFaas__Limits__KeepAliveTimeoutSeconds", "1")])?;
-    let mut connection = Connection::open(gateway.address)?;
+    let mut connection = Connection::open_within(gateway.address, CLOSE_TIMEOUT)?;
     connection.send("GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n")?;
     assert_eq!(connection.answer()?.text(), "answered");
-    let begin = Instant::now();
+
     assert_eq!(connection.rest()?, b"");
-    assert!(begin.elapsed() < SOON, "closed only after {:?}", begin.elapsed());
+
     Ok(())
 }
 
 #[test]
-fn slow_headers_of_a_later_request_are_cut() -> Result<()> {
+fn slow_headers_of_a_later_request_time_out() -> Result<()> {
     let (gateway, backend) = start(&[("SlimFaas__Limits__HeadersTimeoutSeconds", "1")])?;
     let first = "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n";
     // Within the packet of the first request, and after its answer.
     for begun in ["GET /function/f/y HTTP/1.1\r\n", ""] {
-        let said = drip(&gateway, &format!("{first}{begun}"), "X")?;
-        assert_eq!((status_of(&said)?, said.matches("HTTP/1.1 ").count()), (200, 1), "{said}");
+        let output = drip(&gateway, &format!("{first}{begun}"), "X")?;
+        assert_eq!((status_of(&output)?, output.matches("HTTP/1.1 ").count()), (200, 1), "{output}");
     }
     assert_eq!(backend.requests().len(), 2);
     Ok(())

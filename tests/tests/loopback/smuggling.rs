@@ -1,4 +1,4 @@
-//! However a request is framed, the function sees exactly the requests that the gateway has judged.
+//! Request smuggling: with any framing, the function receives exactly the requests that the gateway has authorized.
 
 use anyhow::Result;
 use serde_json::json;
@@ -7,7 +7,7 @@ use super::backend::{Backend, Request, ok};
 use super::client::{self, Connection, eventually};
 use super::gateway::{Fixed, Gateway};
 
-/// A function whose path `/admin` is private: what a smuggler wants to reach.
+/// Starts a function with the private path `/admin`, which the attacks target.
 fn start() -> Result<(Gateway, Backend)> {
     let backend = Backend::start(|request| ok(request.target()))?;
     let rules = json!({ "SlimFaas/PathsStartWithVisibility": "Private:/admin" });
@@ -18,7 +18,7 @@ fn start() -> Result<(Gateway, Backend)> {
 /// The request that is hidden in the body of another.
 const HIDDEN: &str = "GET /admin HTTP/1.1\r\nHost: h\r\n\r\n";
 
-/// What every forwarded request ends with.
+/// Returns the expected head of a forwarded request.
 fn forwarded(function: &Backend, first: &str, headers: &str) -> String {
     let host = format!("host: {}\r\n", function.address);
     let claims = "x-forwarded-host: h\r\nx-forwarded-for: 127.0.0.1\r\nx-forwarded-proto: http\r\n";
@@ -98,7 +98,7 @@ fn a_body_stays_a_body() -> Result<()> {
 }
 
 #[test]
-fn what_follows_a_request_is_judged_by_itself() -> Result<()> {
+fn authorizes_each_pipelined_request() -> Result<()> {
     let (gateway, backend) = start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(
@@ -140,11 +140,11 @@ fn a_refused_body_is_not_taken_for_the_next_request() -> Result<()> {
 }
 
 #[test]
-fn a_body_that_breaks_off_is_no_request_to_the_next_caller() -> Result<()> {
+fn does_not_reuse_a_connection_after_a_truncated_body() -> Result<()> {
     let (gateway, backend) = start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /function/f/broken HTTP/1.1\r\nHost: h\r\nContent-Length: 100\r\n\r\npart")?;
-    let limit = std::time::Duration::from_secs(20);
+    let limit = std::time::Duration::from_secs(60);
     eventually("the first bytes at the function", limit, || Ok((backend.accepted() == 1).then_some(())))?;
     drop(connection);
     let broken = |request: &Request| request.target() == "/broken";

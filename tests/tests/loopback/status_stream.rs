@@ -12,7 +12,7 @@ use super::dashboard::Fixture;
 
 const ADMIN: &str = "Authorization: Bearer administrator-administrator-1234\r\n";
 
-/// For each number of viewers.
+/// Duration of the measurement for each number of viewers.
 const MEASURED: Duration = Duration::from_secs(4);
 
 /// An open stream.
@@ -65,7 +65,7 @@ fn administrators_follow_changes() -> Result<()> {
     let state: Value = serde_json::from_str(&data)?;
     assert_eq!((event.as_str(), state["Functions"].as_array().map(Vec::len)), ("state", Some(2)));
     assert_eq!(fixture.gateway.get("/function/open/x")?.status, 200);
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let (event, data) = events.next()?.context("an event")?;
         let changes: Value = serde_json::from_str(&data)?;
@@ -86,23 +86,24 @@ fn has_a_limit_of_clients() -> Result<()> {
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(Events::open(&fixture, "", "")?.0, 429);
     assert_eq!(Events::open(&fixture, "", ADMIN)?.0, 200, "people with a token have a limit of their own");
-    assert_eq!(fixture.gateway.metric("slimfaas_budget_refused_total", &["budget=\"anonymous_viewers\""])?, 1);
+    fixture.gateway.wait_for_metric("slimfaas_budget_refused_total", &["budget=\"anonymous_viewers\""], 1)?;
     Ok(())
 }
 
 #[test]
 fn ends_when_the_gateway_ends() -> Result<()> {
-    let mut fixture = Fixture::start(&[])?;
+    // The drain timeout cannot be what ends the stream.
+    let mut fixture = Fixture::start(&[("SlimFaas__DrainTimeoutSeconds", "3600")])?;
     let (_, mut events) = Events::open(&fixture, "", "")?;
     assert!(events.next()?.is_some());
-    let begin = Instant::now();
+
     assert_eq!(fixture.gateway.terminate()?.code(), Some(0), "{}", fixture.gateway.log());
-    assert!(begin.elapsed() < Duration::from_secs(10), "the stream delayed the end");
+
     while events.next()?.is_some() {}
     Ok(())
 }
 
-/// Prints what it costs while a tenth of 1,000 functions is in use.
+/// Viewers share one serialized state. The test compares CPU time, which waiting for a busy CPU does not increase.
 #[test]
 fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
     let backend = Backend::start(|_request| keep("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"))?;

@@ -2,48 +2,54 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use serde_json::json;
 
+use super::backend::{Backend, Latch};
 use super::client::{Connection, header, status_of};
 use super::gateway::{Fixed, Gateway, start_example};
 
-/// Over 2^31, so that a length that is kept in too few bits shows.
+/// Body size in bytes; it overflows a signed 32-bit length.
 const BIG: u64 = 2 * 1024 * 1024 * 1024;
 const MEMORY_KIB_MAX: u64 = 64 * 1024;
 
-fn before(function: SocketAddr) -> Result<Gateway> {
-    Fixed::at(function).start()
+fn start_gateway(function: SocketAddr) -> Result<Gateway> {
+    let annotations = json!({ "SlimFaas/Configuration": r#"{"DefaultSync":{"HttpTimeout":3600}}"# });
+    Fixed::new().function("f", format!("http://{function}"), &annotations).start()
 }
 
 #[test]
 fn chunks_arrive_as_they_are_sent() -> Result<()> {
-    const DELAY: Duration = Duration::from_millis(300);
-    let (function, _scratch) = start_example("f")?;
-    let gateway = before(function.address)?;
+    let received: [Latch; 5] = Default::default();
+    let awaited = received.clone();
+    // The function sends each chunk only after the client has received the previous one.
+    let function = Backend::raw(move |mut stream, _| {
+        stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").expect("written");
+        for (number, latch) in awaited.iter().enumerate() {
+            stream.write_all(format!("1\r\n{number}\r\n").as_bytes()).expect("written");
+            latch.wait();
+        }
+        stream.write_all(b"0\r\n\r\n").expect("written");
+    })?;
+    let gateway = start_gateway(function.address)?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("GET /function/f/stream?chunks=5&delay_ms=300 HTTP/1.1\r\nHost: h\r\n\r\n")?;
+    connection.send("GET /function/f/ HTTP/1.1\r\nHost: h\r\n\r\n")?;
     let head = connection.head()?;
     assert_eq!((status_of(&head)?, header(&head, "transfer-encoding")), (200, Some("chunked")));
-    let mut arrived = Vec::new();
-    while let Some(chunk) = connection.chunk()? {
-        assert_eq!(String::from_utf8(chunk)?, format!("chunk {}\n", arrived.len()));
-        arrived.push(Instant::now());
+    for (number, latch) in received.iter().enumerate() {
+        assert_eq!(connection.chunk()?, Some(number.to_string().into_bytes()));
+        latch.open();
     }
-    assert_eq!(arrived.len(), 5);
-    // One that was held back would arrive together with the next.
-    for pair in arrived.windows(2) {
-        let gap = pair[1] - pair[0];
-        assert!(gap > DELAY / 2, "two chunks came {gap:?} apart");
-    }
+    assert_eq!(connection.chunk()?, None);
     Ok(())
 }
 
 #[test]
 fn a_request_body_streams_before_it_ends() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let gateway = before(function.address)?;
+    let gateway = start_gateway(function.address)?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /function/f/echo HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n")?;
     for round in 0..3 {
@@ -63,7 +69,7 @@ fn a_request_body_streams_before_it_ends() -> Result<()> {
 #[test]
 fn two_gibibytes_come_down_in_little_memory() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let gateway = before(function.address)?;
+    let gateway = start_gateway(function.address)?;
     let mut connection = Connection::open(gateway.address)?;
     connection
         .send(format!("GET /function/f/download?bytes={BIG} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"))?;
@@ -79,7 +85,7 @@ fn two_gibibytes_come_down_in_little_memory() -> Result<()> {
 #[test]
 fn two_gibibytes_go_up_in_little_memory() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let gateway = before(function.address)?;
+    let gateway = start_gateway(function.address)?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!("POST /function/f/upload HTTP/1.1\r\nHost: h\r\nContent-Length: {BIG}\r\n\r\n"))?;
     let piece = vec![0; 1024 * 1024];
@@ -97,7 +103,7 @@ fn two_gibibytes_go_up_in_little_memory() -> Result<()> {
 fn a_slow_reader_does_not_fill_the_memory() -> Result<()> {
     const BYTES: u64 = 512 * 1024 * 1024;
     let (function, _scratch) = start_example("f")?;
-    let gateway = before(function.address)?;
+    let gateway = start_gateway(function.address)?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!("GET /function/f/download?bytes={BYTES} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
     assert_eq!(status_of(&connection.head()?)?, 200);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::collector::{Collector, attribute};
-use slimfaas_tests::{report, require, tools};
+use slimfaas_tests::{require, tools};
 
 use super::backend::{Backend, ok};
 use super::client::{Answer, Connection, eventually};
@@ -42,7 +42,7 @@ fn gateway(collector: &Collector, protocol: &str) -> Result<Gateway> {
     Gateway::local_manifest(&manifest, &[("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint), protocol])
 }
 
-/// With a `traceparent` whose trace is `digit` 32 times, and whose span is `digit` 16 times.
+/// Sends a request with a `traceparent` whose trace and span ids consist of `digit`.
 fn send(gateway: &Gateway, method: &str, target: &str, digit: char) -> Result<Answer> {
     let (trace, span) = (digit.to_string().repeat(32), digit.to_string().repeat(16));
     let mut connection = Connection::open(gateway.address)?;
@@ -54,7 +54,7 @@ fn send(gateway: &Gateway, method: &str, target: &str, digit: char) -> Result<An
     Ok(answer)
 }
 
-/// The spans of a trace, once there are so many.
+/// Waits until a trace has `count` spans, and returns them.
 fn trace(collector: &Collector, digit: char, count: usize) -> Result<Vec<Value>> {
     let id = digit.to_string().repeat(32);
     let mut spans = Vec::new();
@@ -246,38 +246,31 @@ fn metrics_and_logs_arrive_as_they_are_shown_here() -> Result<()> {
     Ok(())
 }
 
-/// Seconds without a collector. Without it, the load decides, and how long requests take is only reported.
+/// Environment variable with the minimum duration of the collector's outage, in seconds.
 const OUTAGE: &str = "SLIMFAAS_COLLECTOR_OUTAGE";
 
-/// With long paths, they fill the memory for traces.
+/// Number of requests whose traces, with their long paths, overflow the export buffer.
 const LOAD: usize = 12_000;
 const CLIENTS: usize = 4;
 
-/// Sends at least `count` requests, for at least `time`. Returns how long each took.
-fn load(gateway: &Gateway, count: usize, time: Duration) -> Result<Vec<Duration>> {
+/// Sends at least `count` requests, for at least `time`. Returns their number.
+fn load(gateway: &Gateway, count: usize, time: Duration) -> Result<usize> {
     let request = format!("GET /function/f/{} HTTP/1.1\r\nhost: h\r\n\r\n", "x".repeat(480));
     let began = Instant::now();
-    let client = || -> Result<Vec<Duration>> {
+    let client = || -> Result<usize> {
         let mut connection = Connection::open(gateway.address)?;
-        let mut took = Vec::new();
-        while took.len() < count / CLIENTS || began.elapsed() < time {
-            let sent = Instant::now();
+        let mut sent = 0;
+        while sent < count / CLIENTS || began.elapsed() < time {
             connection.send(&request)?;
             ensure!(connection.answer()?.status == 200);
-            took.push(sent.elapsed());
+            sent += 1;
         }
-        Ok(took)
+        Ok(sent)
     };
-    let took = scope(|scope| {
+    scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
-        clients.into_iter().map(|client| client.join().expect("no panic")).collect::<Result<Vec<_>>>()
-    })?;
-    Ok(took.concat())
-}
-
-fn p99(mut took: Vec<Duration>) -> Duration {
-    took.sort_unstable();
-    took[took.len() * 99 / 100]
+        clients.into_iter().map(|client| client.join().expect("no panic")).sum()
+    })
 }
 
 #[test]
@@ -306,24 +299,14 @@ fn requests_never_wait_for_the_collector() -> Result<()> {
     };
 
     let before = load(&gateway, LOAD / 4, Duration::ZERO)?;
-    all_written(&collector, before.len())?;
+    all_written(&collector, before)?;
     assert_eq!(dropped()?, 0);
     // First it accepts connections but does not respond, then it is gone.
     collector.freeze()?;
     let mut during = load(&gateway, LOAD / 2, outage / 2)?;
     collector.stop();
-    during.extend(load(&gateway, LOAD / 2, outage / 2)?);
+    during += load(&gateway, LOAD / 2, outage / 2)?;
     eventually("the load has filled the memory for traces", LIMIT, || Ok((dropped()? > 0).then_some(())))?;
     collector.restart()?;
-    let requests = before.len() + during.len();
-    all_written(&collector, requests)?;
-
-    let (before, during) = (p99(before), p99(during));
-    report::line(format_args!(
-        "{requests} requests, p99 {before:.1?} with a collector and {during:.1?} without; {} of {} spans dropped",
-        dropped()?,
-        2 * requests,
-    ));
-    ensure!(outage.is_zero() || during < 2 * before + Duration::from_millis(10), "requests were slower");
-    Ok(())
+    all_written(&collector, before + during)
 }

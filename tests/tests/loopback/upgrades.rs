@@ -1,4 +1,4 @@
-//! Connections that become something else: upgraded ones, and HTTP/2 with prior knowledge.
+//! Protocol upgrades, and HTTP/2 with prior knowledge.
 
 use std::convert::Infallible;
 use std::io::{Read, Write};
@@ -19,9 +19,9 @@ use super::gateway::{Fixed, start_example};
 
 const UPGRADE: &str = "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
     X-Own: 1\r\n\r\n";
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
 
-/// Agrees to every upgrade, greets, then sends back what it gets until the other side has nothing more to say.
+/// Starts a function that accepts every upgrade, sends a greeting, and echoes until the client closes.
 fn start_echo() -> Result<Backend> {
     Backend::raw(|mut stream, _| {
         let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\nx-own: 2\r\n\r\n";
@@ -57,9 +57,7 @@ fn an_upgraded_connection_passes_bytes_both_ways() -> Result<()> {
     assert_eq!(gateway.metric("slimfaas_function_requests_in_flight", &[])?, 1, "it holds its slot");
     connection.stream().shutdown(Shutdown::Write)?;
     assert_eq!(connection.rest()?, b"bye", "half a close is passed on");
-    eventually("the slot given back", LIMIT, || {
-        Ok((gateway.metric("slimfaas_function_requests_in_flight", &[])? == 0).then_some(()))
-    })?;
+    gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
     let [seen] = &backend.requests()[..] else { panic!("{:?}", backend.requests()) };
     assert_eq!(seen.line(), "GET /chat HTTP/1.1");
     assert_eq!((seen.header("connection"), seen.header("upgrade")), (Some("upgrade"), Some("websocket")));
@@ -78,11 +76,7 @@ fn an_upgrade_ends_with_either_side() -> Result<()> {
         let _rest = std::io::copy(&mut stream, &mut std::io::sink());
     })?;
     let gateway = Fixed::at(backend.address).start()?;
-    let in_flight = |count| {
-        eventually(&format!("{count} in flight"), LIMIT, || {
-            Ok((gateway.metric("slimfaas_function_requests_in_flight", &[])? == count).then_some(()))
-        })
-    };
+    let in_flight = |count| gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], count);
     let mut connection = Connection::open(gateway.address)?;
     connection.send(UPGRADE.replace("/chat", "/leaves"))?;
     assert_eq!(status_of(&connection.head()?)?, 101);
@@ -117,7 +111,7 @@ fn a_refused_upgrade_is_an_ordinary_answer() -> Result<()> {
 }
 
 #[test]
-fn only_what_asks_for_an_upgrade_gets_one() -> Result<()> {
+fn strips_incomplete_and_h2c_upgrades() -> Result<()> {
     let backend = Backend::start(|request| {
         let seen = [request.header("connection"), request.header("upgrade")];
         ok(&format!("{seen:?}"))
@@ -161,7 +155,7 @@ where
     Ok(sender)
 }
 
-/// Both protocols on the way in, with each protocol of a function.
+/// Covers each combination of the client's and the function's protocol.
 #[test]
 fn http2_is_served_with_prior_knowledge() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
@@ -192,7 +186,7 @@ fn http2_is_served_with_prior_knowledge() -> Result<()> {
 }
 
 #[test]
-fn http2_requests_are_judged_like_any_other() -> Result<()> {
+fn visibility_applies_to_http2() -> Result<()> {
     let backend = Backend::start(|_| ok("reached"))?;
     let rules = json!({ "SlimFaas/PathsStartWithVisibility": "Private:/admin" });
     let gateway = Fixed::new().function("f", format!("http://{}", backend.address), &rules).start()?;
@@ -244,7 +238,7 @@ fn http2_streams_in_both_directions_with_trailers() -> Result<()> {
     })
 }
 
-/// HTTP/2's first frame: what the gateway allows (RFC 9113 §6.5).
+/// The gateway announces the limit in its SETTINGS frame (RFC 9113 §6.5).
 #[test]
 fn http2_streams_are_limited_per_connection() -> Result<()> {
     const SETTINGS: u8 = 4;
@@ -265,7 +259,7 @@ fn http2_streams_are_limited_per_connection() -> Result<()> {
 }
 
 #[test]
-fn http2_connections_may_rest_between_requests() -> Result<()> {
+fn http2_connections_may_idle_between_requests() -> Result<()> {
     let backend = Backend::start(|_| ok("x"))?;
     let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__HeadersTimeoutSeconds", 1).start()?;
     runtime()?.block_on(async {
@@ -288,13 +282,20 @@ fn an_http2_stream_that_its_client_resets_is_gone() -> Result<()> {
         runtime()?
             .block_on(async {
                 let mut sender = connect(gateway.address).await?;
-                for target in ["/function/f/slow?ms=60000", "/function/f/stream?chunks=1000&delay_ms=100"] {
-                    let request = Request::get(format!("http://h{target}")).body(Full::<Bytes>::default())?;
-                    // Dropping the response, or the wait for it, resets the stream.
-                    let waited = tokio::time::timeout(Duration::from_secs(1), sender.send_request(request)).await;
-                    drop(waited);
-                }
-                // The connection is as good as ever.
+                let get =
+                    |path: &str| Request::get(format!("http://h/function/f/{path}")).body(Full::<Bytes>::default());
+                // Dropping the response, or the future of it, resets the stream.
+                let pending = sender.send_request(get("slow?ms=60000")?);
+                let in_flight = async {
+                    while gateway.metric("slimfaas_function_requests_in_flight", &[])? == 0 {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    anyhow::Ok(())
+                };
+                tokio::time::timeout(LIMIT, in_flight).await??;
+                let streaming = sender.send_request(get("stream?chunks=1000&delay_ms=100")?).await?;
+                drop((pending, streaming));
+                // The connection remains usable.
                 let request = Request::get("http://h/function/f/hello/you").body(Full::<Bytes>::default())?;
                 assert_eq!(sender.send_request(request).await?.status(), StatusCode::OK, "{protocol}");
                 Ok::<_, anyhow::Error>(())
@@ -310,9 +311,9 @@ fn an_http2_stream_that_its_client_resets_is_gone() -> Result<()> {
     Ok(())
 }
 
-/// As with a function that speaks HTTP/1.1: the client's faults are the client's.
+/// Invalid request bodies get the same 4xx statuses as with an HTTP/1.1 function.
 #[test]
-fn faults_of_a_body_are_the_clients_with_an_http2_function_too() -> Result<()> {
+fn rejects_invalid_bodies_for_http2_functions() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
     let annotations = json!({ "SlimFaas/AppProtocol": "h2c" });
     let gateway = Fixed::new()

@@ -1,6 +1,4 @@
-//! What is private cannot be reached from outside, however the request is dressed up.
-
-use std::time::Duration;
+//! Private functions and paths are unreachable from outside, however the request is disguised.
 
 use anyhow::Result;
 use serde_json::json;
@@ -144,7 +142,7 @@ const CLAIMS: &[&str] = &[
 ];
 
 #[test]
-fn claims_of_a_client_change_nothing() -> Result<()> {
+fn ignores_spoofed_headers() -> Result<()> {
     let (gateway, backend) = start()?;
     for claim in CLAIMS {
         for target in ["/function/f/admin", "/function/secret/"] {
@@ -158,7 +156,7 @@ fn claims_of_a_client_change_nothing() -> Result<()> {
 }
 
 #[test]
-fn jobs_are_not_claimed_towards_functions() -> Result<()> {
+fn strips_job_headers() -> Result<()> {
     let (gateway, backend) = start()?;
     let claims = "X-SlimFaas-Job: j\r\nX-SlimFaas-Job-Signature: s\r\n";
     let request = format!("GET /function/f/public HTTP/1.1\r\nHost: gateway\r\n{claims}\r\n");
@@ -169,7 +167,7 @@ fn jobs_are_not_claimed_towards_functions() -> Result<()> {
 }
 
 #[test]
-fn hosts_and_targets_of_every_form_are_judged_by_their_path() -> Result<()> {
+fn authorizes_every_target_form_by_its_path() -> Result<()> {
     let (gateway, backend) = start()?;
     let authority = gateway.address;
     // (request line and hosts, status)
@@ -215,7 +213,7 @@ fn hosts_and_targets_of_every_form_are_judged_by_their_path() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_read_is_private() -> Result<()> {
+fn invalid_visibility_means_private() -> Result<()> {
     let backend = Backend::start(|_| ok("reached"))?;
     let gateway = Fixed::new()
         .function("f", format!("http://{}", backend.address), &json!({ "SlimFaas/DefaultVisibility": "Pubic" }))
@@ -227,21 +225,15 @@ fn what_cannot_be_read_is_private() -> Result<()> {
     Ok(())
 }
 
+/// A connection would reveal the private function through the response time.
 #[test]
-fn a_private_function_is_not_found_in_the_time_of_an_unknown_one() -> Result<()> {
-    let (gateway, _backend) = start()?;
-    let median = |target: &str| -> Result<Duration> {
-        let mut times = Vec::new();
-        for _ in 0..51 {
-            let begin = std::time::Instant::now();
-            assert_eq!(gateway.get(target)?.status, 404);
-            times.push(begin.elapsed());
-        }
-        times.sort();
-        Ok(times[25])
-    };
-    let (absent, private) = (median("/function/absent/")?, median("/function/secret/")?);
-    // Far more than noise, far less than what starting or connecting to something takes.
-    assert!(private < absent * 5 + Duration::from_millis(5), "{private:?} and {absent:?}");
+fn rejects_a_private_function_without_connecting_to_it() -> Result<()> {
+    let (gateway, backend) = start()?;
+    for _ in 0..50 {
+        assert_eq!(gateway.get("/function/secret/")?.status, 404);
+    }
+    // Connections are accepted in order, so an earlier one would have been counted before this call's.
+    assert_eq!(gateway.get("/function/f/")?.status, 200);
+    assert_eq!((backend.accepted(), backend.requests().len()), (1, 1));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Why a function is as it is: by the API and in the terminal, on a real `slimfaas local up`.
+//! Explanations of a function's state, from the history API and from `slimfaas why`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::gateway::Gateway;
 
 const TOKEN: &str = "a-token-of-the-tests-that-everybody-may-know";
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 const FUNCTIONS: &str = r#"  fun:
     command: ["${SLIMFAAS_EXE}", example-function]
@@ -50,8 +50,12 @@ fn history_says_why() -> Result<()> {
     assert_eq!(gateway.get("/status-function/fun/history")?.status, 404, "only for callers inside and administrators");
     assert_eq!(history(&gateway, "fun")?["State"], "Asleep");
 
-    assert_eq!(gateway.get("/function/fun/hello/there")?.status, 200);
-    let awake = history(&gateway, "fun")?;
+    // The function may be idle again before a busy machine gets to read its history.
+    let awake = eventually("the history of a recently called function", LIMIT, || {
+        assert_eq!(gateway.get("/function/fun/hello/there")?.status, 200);
+        let history = history(&gateway, "fun")?;
+        Ok(history["Reason"].as_str().is_some_and(|reason| reason.starts_with("Last request")).then_some(history))
+    })?;
     assert_eq!(awake["State"], "Awake");
     assert_eq!(awake["Reason"], "Last request a few seconds ago. Sleeps in a few seconds unless called.");
     assert!(texts(&awake).contains(&"Scaled from 0 to 1"), "{awake}");
@@ -87,13 +91,19 @@ fn broken_function_says_what_to_check() -> Result<()> {
         Ok((history["State"] == "Attention").then_some(history))
     })?;
     let reason = "Cannot start for 10 s: its process ended with exit code 1; see its output.";
-    assert_eq!(broken["Reason"], reason);
+    // The duration in the reason keeps growing.
+    let (before, after) = reason.split_once("10 s").context("a duration")?;
+    assert!(
+        broken["Reason"].as_str().is_some_and(|text| text.starts_with(before) && text.ends_with(after)),
+        "{broken}"
+    );
 
     let mut why = Command::new(tools::gateway_binary()?);
     why.args(["why", "broken", "--url", &format!("http://{}", gateway.address)]);
     why.arg("--token-file").arg(dir.path().join("token"));
     let (succeeded, text) = run("why", &mut why, LIMIT, dir.path())?;
-    assert!(succeeded && text.starts_with(&format!("▲ broken attention\n  {reason}\n")), "{text}");
+    assert!(succeeded && text.starts_with(&format!("▲ broken attention\n  {before}")), "{text}");
+    assert!(text.contains(&format!("{after}\n")), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! Whether this kernel and this process can run the programs. The agent checks it at start, and `slimfaas-agent check`
-//! prints the report.
+//! Checks whether this kernel and this process can run the eBPF programs. The agent checks at startup, and
+//! `slimfaas-agent check` prints the report.
 //!
-//! `facts` reads files, [`CapabilityReport::of`] judges them. No program is loaded, so the report misses what only
+//! `facts` reads files, and [`CapabilityReport`] evaluates them. No program is loaded, so the report misses what only
 //! loading shows: a kernel without `CONFIG_CGROUP_BPF`, a seccomp filter, a security module.
 
-pub mod facts;
-pub mod kernel;
+pub(crate) mod facts;
+mod kernel;
 pub(crate) mod mountinfo;
 
 use std::fmt;
@@ -16,26 +16,28 @@ use kernel::{HOOKS, KernelVersion, LOWEST_KERNEL};
 use mountinfo::Mount;
 use serde::Serialize;
 
+/// The result of all checks of a node. It displays as text and serializes as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct CapabilityReport {
+    /// The node meets every mandatory requirement of in-kernel identity.
     pub identity_can_run: bool,
-    pub findings: Vec<Requirement>,
-    pub hooks: Vec<HookState>,
+    pub(crate) findings: Vec<Requirement>,
+    hooks: Vec<HookState>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Requirement {
-    pub topic: &'static str,
-    pub state: FindingState,
-    /// What was found, or why it is unknown.
-    pub found: String,
-    pub reason: &'static str,
-    pub next_step: Option<String>,
+pub(crate) struct Requirement {
+    pub(crate) topic: &'static str,
+    pub(crate) state: FindingState,
+    /// The observed value, or the reason why it is unknown.
+    pub(crate) found: String,
+    reason: &'static str,
+    next_step: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FindingState {
+pub(crate) enum FindingState {
     Ok,
     /// Identity works with restrictions.
     Limited,
@@ -44,15 +46,15 @@ pub enum FindingState {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct HookState {
+struct HookState {
     #[serde(flatten)]
-    pub hook: &'static kernel::Hook,
-    /// `None`: the kernel's version is unknown.
-    pub available: Option<bool>,
+    hook: &'static kernel::Hook,
+    /// The kernel has this hook; `None` if its version is unknown.
+    available: Option<bool>,
 }
 
 impl CapabilityReport {
-    pub fn of(facts: &Facts) -> Self {
+    pub(crate) fn of(facts: &Facts) -> Self {
         let version = facts.kernel_release.as_deref().ok().and_then(KernelVersion::parse);
         let mut findings = vec![kernel_version(facts, version), bpf_syscall(facts)];
         findings.extend(CAPABILITIES.map(|required| capability(required, facts)));
@@ -76,7 +78,7 @@ impl CapabilityReport {
 }
 
 impl Requirement {
-    /// `without` is the state if the requirement is not met.
+    /// Creates a requirement whose state is `without` unless it is met.
     const fn new(topic: &'static str, without: FindingState, reason: &'static str) -> Self {
         Self { topic, state: without, found: String::new(), reason, next_step: None }
     }
@@ -128,7 +130,7 @@ fn bpf_syscall(facts: &Facts) -> Requirement {
 /// The predecessor of [`CAPABILITIES`], which still includes them.
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// By name, bit in `CapEff`, and reason.
+/// The required capabilities: name, bit in `CapEff`, and reason.
 const CAPABILITIES: [(&str, u32, &str); 3] = [
     ("CAP_BPF", 39, "to load programs and to create maps"),
     ("CAP_NET_ADMIN", 12, "to load programs of network types and to attach them to cgroups"),
@@ -257,7 +259,7 @@ impl fmt::Display for CapabilityReport {
                 writeln!(f, "{:<8} why: {}\n{:<8} next: {next}", "", finding.reason, "")?;
             }
         }
-        writeln!(f, "\nLinux has what the programs use since:")?;
+        writeln!(f, "\nKernel features that the eBPF programs use, by first Linux version:")?;
         for state in &self.hooks {
             let here = match state.available {
                 Some(true) => "here",
@@ -274,6 +276,7 @@ impl fmt::Display for CapabilityReport {
     }
 }
 
+/// Checks this node and this process by reading `/proc` and `/sys`.
 pub fn check_this_machine() -> CapabilityReport {
     CapabilityReport::of(&Facts::read(Path::new("/")))
 }

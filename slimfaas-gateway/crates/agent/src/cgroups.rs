@@ -11,9 +11,9 @@ use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 /// The depth of the search for `kubepods`: it is at the first level, or deeper if the node is a container or the
 /// kubelet has a cgroup root of its own.
 const PARENT_LEVELS: u32 = 5;
-/// The depth of pods below it: one level for the QoS class, two with systemd.
+/// The depth of pods below `kubepods`: one level for the QoS class, two with systemd.
 const POD_LEVELS: u32 = 3;
-/// `0f3d1c9e-…`, with hyphens.
+/// Length of a pod's UID, including hyphens.
 const UID_LEN: usize = 36;
 
 /// Scans the hierarchy below `root`. Cgroups that disappear meanwhile are skipped.
@@ -53,13 +53,13 @@ fn children(dir: &Path) -> impl Iterator<Item = (PathBuf, String, CgroupId)> {
     })
 }
 
-/// `kubepods` (cgroupfs), `kubepods.slice` (systemd), `kubelet-kubepods.slice` (kind).
+/// Matches `kubepods` (cgroupfs), `kubepods.slice` (systemd) and `kubelet-kubepods.slice` (kind).
 fn is_parent(name: &str) -> bool {
     let plain = name.strip_suffix(".slice").unwrap_or(name);
     plain == "kubepods" || plain.ends_with("-kubepods")
 }
 
-/// From `pod<UID>` (cgroupfs) or `kubepods-burstable-pod<UID>.slice` (systemd, which replaces the UID's hyphens).
+/// Extracts the UID from `pod<UID>` (cgroupfs) or `kubepods-burstable-pod<UID>.slice` (systemd, with underscores).
 fn pod_uid(name: &str) -> Option<String> {
     let plain = name.strip_suffix(".slice").unwrap_or(name);
     let start = plain.len().checked_sub(UID_LEN)?;

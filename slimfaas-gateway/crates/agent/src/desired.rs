@@ -4,27 +4,42 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use slimfaas_ebpf::contract::{ExclusionKey, GuardEntry, GuardKey, Identity, IdentityEntry, TagKeys};
 
+/// The contents of the BPF maps that the agent writes.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MapContents {
-    /// By the inode number of the cgroup v2 directory. A process has the identity of its innermost cgroup in this map:
-    /// `NODE` for the root, `NONE` for the parent of all pods, and the workload's for a pod.
+    /// Identities by the inode number of the cgroup v2 directory. A process has the identity of its innermost cgroup in
+    /// this map: `NODE` for the root, `NONE` for the parent of all pods, and the workload's for a pod.
     pub cgroups: BTreeMap<u64, Identity>,
+    /// Namespace and flags of each known workload.
     pub known: BTreeMap<Identity, IdentityEntry>,
+    /// Guarded ports, by cgroup and port number.
     pub guards: BTreeMap<GuardKey, GuardEntry>,
+    /// Pairs of a function and a caller that it rejects.
     pub exclusions: BTreeSet<ExclusionKey>,
+    /// Keys that sign and verify tags.
     pub keys: TagKeys,
 }
 
+/// One write to a BPF map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapChange {
+    /// Replaces the tag keys.
     SetKeys(TagKeys),
+    /// Adds or updates the guard of a port.
     SetGuard(GuardKey, GuardEntry),
+    /// Stops guarding a port.
     RemoveGuard(GuardKey),
+    /// Denies a caller access to a function.
     AddExclusion(ExclusionKey),
+    /// Lifts the exclusion of a caller.
     RemoveExclusion(ExclusionKey),
+    /// Adds or updates a known workload.
     SetWorkload(Identity, IdentityEntry),
+    /// Removes a workload from the known ones.
     RemoveWorkload(Identity),
+    /// Assigns an identity to the cgroup with this inode number.
     SetCgroup(u64, Identity),
+    /// Removes the identity of the cgroup with this inode number.
     RemoveCgroup(u64),
 }
 

@@ -1,14 +1,14 @@
-//! Freezes pods that are not in use, and thaws them when something arrives for them.
+//! Freezes idle pods, and thaws them when a packet arrives for them.
 //!
-//! `plan` decides for each pod, `containers` writes to the cgroups, `watchdog` thaws everything if the agent ends. The order
-//! that loses no request: count what arrives, freeze, look at the counters once more. A pod that clients keep connections to
-//! is not frozen, so every request to a frozen pod comes on a new connection, which thaws it.
+//! `plan` decides for each pod, `containers` writes to the cgroups, and `watchdog` thaws all pods if the agent exits.
+//! To lose no request, the freezer reads the arrival counters, freezes, and reads the counters again. A pod with open
+//! client connections is not frozen, so every request to a frozen pod comes on a new connection, which thaws it.
 //!
-//! Runs on a thread of its own: a thaw waits for nothing else.
+//! The freezer has a dedicated thread, so that other work never delays a thaw.
 
 mod clients;
 pub mod containers;
-pub(crate) mod plan;
+mod plan;
 mod report;
 mod watchdog;
 
@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures::FutureExt;
-pub(crate) use report::follow_gateways;
+pub(crate) use report::report_to_gateways;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use slimfaas_cluster::kube::node::NodePod;
 use slimfaas_model::freeze::{FreezeState, PodReport};
@@ -31,52 +31,53 @@ pub use watchdog::watch as run_watchdog;
 
 use self::clients::Clients;
 use self::containers::Containers;
-use self::plan::{FreezePlan, FreezeTimes, Look, Step};
+use self::plan::{ActivitySample, FreezePlan, FreezeStep, FreezeTimes};
 use super::kernel::{ArrivalCounters, KernelError, ThawReports};
 use super::observed::{CgroupId, PodCgroup};
 
-/// Between two looks for signals to frozen processes, and for the watchdog.
-const SECOND: Duration = Duration::from_secs(1);
-/// After a failure, before the next attempt.
-const RETRY: Duration = Duration::from_secs(10);
-/// Failures that last longer make pods unfit, so that their functions stop: a watchdog that starts soon must not cost the
-/// memory of all frozen pods.
-const PASSING: Duration = Duration::from_secs(60);
-/// In the containers of a pod that is frozen. Looking for commands of the runtime reads a file for each process.
+/// Poll interval for pending signals of frozen processes, and for the watchdog.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time after which a persistent failure makes a pod unfit, so that its function scales to zero. A brief outage of the
+/// watchdog must not discard all frozen pods.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Maximum number of processes in a pod that is frozen. Detecting exec commands reads one file per process.
 const PROCESSES_MAX: usize = 1000;
-/// Between two looks whether the connections to a pod have been counted.
-const COUNTING: Duration = Duration::from_millis(5);
+/// Poll interval while another thread counts a pod's connections.
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Options of `slimfaas-agent run` for frozen pods.
 #[derive(Clone, Debug, clap::Args)]
-pub struct FreezeOptions {
+pub(crate) struct FreezeOptions {
     /// Directory that is shared with `slimfaas-agent watchdog`. Without it, no pod is frozen
     #[arg(long, env = "SLIMFAAS_WATCHDOG")]
-    pub watchdog: Option<PathBuf>,
-    /// Seconds for which nothing arrives for a pod before it is frozen. Longer than the heartbeats of what must run on
+    pub(crate) watchdog: Option<PathBuf>,
+    /// Seconds without traffic before a pod is frozen. Must exceed the heartbeat interval of pods that must keep
+    /// running
     #[arg(long, env = "SLIMFAAS_FREEZE_QUIET_SECONDS", default_value = "90", value_parser = seconds)]
-    pub freeze_quiet_seconds: Duration,
+    freeze_quiet_seconds: Duration,
     /// Seconds before the memory of a frozen pod is paged out, if the node has swap space
     #[arg(long, env = "SLIMFAAS_PAGE_OUT_SECONDS", default_value = "600", value_parser = seconds)]
-    pub page_out_seconds: Duration,
+    page_out_seconds: Duration,
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().map_err(|_not_a_number| "a number of seconds is expected".to_owned())?;
+    let seconds = text.parse().map_err(|_not_a_number| "expected a number of seconds".to_owned())?;
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }
 
 /// The pods that may be frozen, by their UID.
-pub(crate) type Candidates = BTreeMap<Arc<str>, Candidate>;
+pub(crate) type Candidates = BTreeMap<Arc<str>, FreezeCandidate>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct FreezeCandidate {
     pub(crate) pod: NodePod,
     pub(crate) cgroup: PodCgroup,
 }
 
 type Uids = Arc<BTreeSet<Arc<str>>>;
-/// With the UIDs of the pods.
+/// The state of each candidate pod, with its UID.
 type Reports = Arc<Vec<(Arc<str>, PodReport)>>;
 
 /// The thread that freezes and thaws. Dropping it thaws everything.
@@ -85,22 +86,22 @@ pub(crate) struct Freezer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the freezer exchanges with the gateways.
-pub(crate) struct Exchange {
-    /// Changes with the state of a pod.
+/// The channels between the freezer and the task that reports to the gateways.
+pub(crate) struct FreezerChannels {
+    /// The current state of the candidate pods.
     pub(crate) reports: watch::Receiver<Reports>,
     /// UIDs of pods that may be frozen now.
     pub(crate) allowed: watch::Sender<Uids>,
 }
 
 impl Freezer {
-    /// Thaws what an earlier agent has left. `dir`: see [`FreezeOptions::watchdog`].
+    /// Thaws the pods of an earlier agent and starts the thread. `dir` is the directory shared with the watchdog.
     pub(crate) fn start(
         root: PathBuf,
         dir: &Path,
         options: &FreezeOptions,
         (counters, thaws): (ArrivalCounters, ThawReports),
-    ) -> io::Result<(Self, Exchange)> {
+    ) -> io::Result<(Self, FreezerChannels)> {
         let lock = watchdog::lock_as_agent(dir)?;
         let left = containers::thaw_all(&root)?;
         if left > 0 {
@@ -109,7 +110,7 @@ impl Freezer {
         let (candidates, followed) = watch::channel(Arc::default());
         let (allow, allowed) = watch::channel(Arc::default());
         let (report, reports) = watch::channel(Arc::default());
-        let worker = Worker {
+        let worker = FreezerWorker {
             counters,
             followed,
             allowed,
@@ -117,12 +118,12 @@ impl Freezer {
             watchdog: dir.to_owned(),
             is_watched: watchdog::is_running(dir),
             watched: clock::now(),
-            settings: Settings {
+            settings: FreezerSettings {
                 proc: PathBuf::from("/proc"),
                 times: FreezeTimes { quiet: options.freeze_quiet_seconds, page_out: options.page_out_seconds },
             },
             pods: BTreeMap::new(),
-            looked: clock::now(),
+            polled: clock::now(),
         };
         let thaws = listen(thaws)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -132,7 +133,7 @@ impl Freezer {
             drop(lock);
         };
         let thread = std::thread::Builder::new().name("freezer".to_owned()).spawn(run)?;
-        Ok((Self { candidates, thread: Some(thread) }, Exchange { reports, allowed: allow }))
+        Ok((Self { candidates, thread: Some(thread) }, FreezerChannels { reports, allowed: allow }))
     }
 
     pub(crate) fn follow(&self, candidates: Candidates) {
@@ -156,7 +157,7 @@ impl Drop for Freezer {
     }
 }
 
-/// Passes the kernel's reports on, until the receiver is gone.
+/// Forwards the kernel's thaw reports until the receiver is dropped.
 fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<CgroupId>> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let wait = move || {
@@ -164,7 +165,7 @@ fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<Cgroup
         while !sender.is_closed() {
             let mut ready = [PollFd::new(&reports, PollFlags::IN)];
             if let Err(error) = rustix::event::poll(&mut ready, Some(&timeout)) {
-                // The worker looks at the counters all the same.
+                // The worker still polls the counters.
                 return tracing::error!(%error, "failed to wait for reports of the kernel; thaws take up to 100 ms");
             }
             while let Some(cgroup) = reports.next() {
@@ -178,37 +179,37 @@ fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<Cgroup
     Ok(receiver)
 }
 
-struct Worker {
+struct FreezerWorker {
     counters: ArrivalCounters,
     followed: watch::Receiver<Arc<Candidates>>,
     allowed: watch::Receiver<Uids>,
     report: watch::Sender<Reports>,
     watchdog: PathBuf,
     is_watched: bool,
-    /// When the watchdog was last seen, or this agent started.
+    /// Time at which the watchdog was last seen, or this agent started.
     watched: Instant,
-    settings: Settings,
-    pods: BTreeMap<Arc<str>, Pod>,
-    /// For signals and for the watchdog.
-    looked: Instant,
+    settings: FreezerSettings,
+    pods: BTreeMap<Arc<str>, ManagedPod>,
+    /// Time of the last poll for signals and for the watchdog.
+    polled: Instant,
 }
 
-struct Settings {
+struct FreezerSettings {
     /// The node's procfs.
     proc: PathBuf,
     times: FreezeTimes,
 }
 
-struct Pod {
-    candidate: Candidate,
-    /// Why it cannot be frozen as long as it does not change.
+struct ManagedPod {
+    candidate: FreezeCandidate,
+    /// Reason why the pod cannot be frozen until it changes.
     obstacle: Option<&'static str>,
-    /// Why the last attempts failed, and since when.
+    /// Error of the last failed attempt, and the time of the first consecutive failure.
     failure: Option<(String, Instant)>,
-    /// The last attempt to thaw it failed.
+    /// The last attempt to thaw the pod failed.
     is_stuck: bool,
     containers: Option<Arc<Containers>>,
-    /// The processes of its containers when no command was executed there.
+    /// PIDs in the pod's containers at the last sample without an exec command.
     own_processes: Vec<u32>,
     clients: Clients,
     plan: FreezePlan,
@@ -222,16 +223,17 @@ struct PageOut {
     task: tokio::task::JoinHandle<io::Result<bool>>,
 }
 
-impl Worker {
+impl FreezerWorker {
     /// Runs until the sender of candidates is gone, and then thaws all pods.
     async fn run(mut self, mut thaws: mpsc::UnboundedReceiver<CgroupId>) {
         loop {
             let pods = self.pods.values().filter(|pod| pod.obstacle.is_none());
-            let due = pods.map(|pod| pod.due).chain([self.looked + SECOND]).min();
+            let due = pods.map(|pod| pod.due).chain([self.polled + POLL_INTERVAL]).min();
             tokio::select! {
-                biased; // what somebody waits for first
+                biased; // thaws first: requests wait for them
                 Some(cgroup) = thaws.recv() => {
-                    self.pods.values_mut().filter(|pod| pod.candidate.cgroup.id == cgroup).for_each(Pod::hurry);
+                    let pods = self.pods.values_mut().filter(|pod| pod.candidate.cgroup.id == cgroup);
+                    pods.for_each(ManagedPod::schedule_now);
                 }
                 changed = self.followed.changed() => {
                     if changed.is_err() {
@@ -240,52 +242,52 @@ impl Worker {
                     self.follow();
                 }
                 // If the sender is gone, so is the other one.
-                Ok(()) = self.allowed.changed() => self.pods.values_mut().for_each(Pod::hurry),
+                Ok(()) = self.allowed.changed() => self.pods.values_mut().for_each(ManagedPod::schedule_now),
                 () = clock::until(due) => {}
             }
-            if clock::now() >= self.looked + SECOND {
-                self.look_around();
+            if clock::now() >= self.polled + POLL_INTERVAL {
+                self.poll();
             }
             self.step_all();
         }
-        self.pods.values_mut().for_each(Pod::thaw);
+        self.pods.values_mut().for_each(ManagedPod::thaw);
     }
 
     fn follow(&mut self) {
         let candidates = Arc::clone(&self.followed.borrow_and_update());
-        let is_gone = |uid: &Arc<str>, pod: &mut Pod| candidates.get(uid) != Some(&pod.candidate);
+        let is_gone = |uid: &Arc<str>, pod: &mut ManagedPod| candidates.get(uid) != Some(&pod.candidate);
         for (_, mut pod) in self.pods.extract_if(.., is_gone) {
             pod.thaw();
             if let Err(error) = self.counters.forget(pod.candidate.cgroup.id) {
-                tracing::warn!(%error, "failed to stop counting what arrives for a pod");
+                tracing::warn!(%error, "failed to stop counting a pod's incoming traffic");
             }
         }
         for (uid, candidate) in candidates.iter() {
             if !self.pods.contains_key(uid) {
-                self.pods.insert(Arc::clone(uid), Pod::new(candidate.clone()));
+                self.pods.insert(Arc::clone(uid), ManagedPod::new(candidate.clone()));
             }
         }
     }
 
-    /// Looks for what no packet reports.
-    fn look_around(&mut self) {
-        self.looked = clock::now();
+    /// Polls for events that no packet reports: pending signals and the state of the watchdog.
+    fn poll(&mut self) {
+        self.polled = clock::now();
         let was_watched = std::mem::replace(&mut self.is_watched, watchdog::is_running(&self.watchdog));
         match (was_watched, self.is_watched) {
-            (true, false) => tracing::warn!("the watchdog has ended; no pod is frozen until it is back"),
-            (false, true) => tracing::info!("the watchdog runs; pods may be frozen"),
+            (true, false) => tracing::warn!("watchdog exited; no pod is frozen until it is back"),
+            (false, true) => tracing::info!("watchdog is running; pods may be frozen"),
             _ => {}
         }
         if self.is_watched {
-            self.watched = self.looked;
+            self.watched = self.polled;
         }
-        self.pods.values_mut().filter(|pod| pod.is_stuck).for_each(Pod::thaw);
+        self.pods.values_mut().filter(|pod| pod.is_stuck).for_each(ManagedPod::thaw);
         for pod in self.pods.values_mut().filter(|pod| pod.plan.is_frozen()) {
             let processes = pod.containers.as_ref().map(|containers| containers.first_processes()).unwrap_or_default();
-            if processes.into_iter().any(|process| containers::is_being_ended(&self.settings.proc, process)) {
-                tracing::info!(pod = %pod.candidate.pod.name, "thawed, since its node ends it");
+            if processes.into_iter().any(|process| containers::has_pending_stop_signal(&self.settings.proc, process)) {
+                tracing::info!(pod = %pod.candidate.pod.name, "thawed the pod so that it can handle its stop signal");
                 pod.thaw();
-                pod.obstacle = Some("it is being ended");
+                pod.obstacle = Some("it is terminating");
             }
         }
     }
@@ -303,7 +305,7 @@ impl Worker {
                 Err(error) => pod.failed(&error),
             }
         }
-        let is_watched = self.is_watched || clock::now() < self.watched + PASSING;
+        let is_watched = self.is_watched || clock::now() < self.watched + FAILURE_GRACE_PERIOD;
         let reports: Vec<_> = self.pods.iter().map(|(uid, pod)| (Arc::clone(uid), pod.report(is_watched))).collect();
         self.report.send_if_modified(|known| {
             let has_changed = **known != reports;
@@ -327,8 +329,8 @@ enum FreezeError {
     Processes,
 }
 
-impl Pod {
-    fn new(candidate: Candidate) -> Self {
+impl ManagedPod {
+    fn new(candidate: FreezeCandidate) -> Self {
         let obstacle = candidate.pod.freezable.as_ref().and_then(|freezable| freezable.obstacle);
         Self {
             candidate,
@@ -344,7 +346,7 @@ impl Pod {
         }
     }
 
-    /// Its containers, whose arrivals are counted from the first time on.
+    /// Returns the pod's containers. The first call starts counting arrivals.
     fn find(&mut self, counters: &mut ArrivalCounters) -> Result<Arc<Containers>, FreezeError> {
         if let Some(containers) = &self.containers {
             return Ok(Arc::clone(containers));
@@ -358,7 +360,7 @@ impl Pod {
         Ok(Arc::clone(self.containers.insert(Arc::new(containers))))
     }
 
-    fn hurry(&mut self) {
+    fn schedule_now(&mut self) {
         self.due = clock::now();
     }
 
@@ -370,60 +372,60 @@ impl Pod {
         }
         self.thaw();
         self.failure = Some((error.to_string(), since));
-        self.due = now + RETRY;
+        self.due = now + RETRY_DELAY;
     }
 
-    /// Does what the plan says until it says to wait.
+    /// Executes the plan's steps until the next wait.
     fn step(
         &mut self,
         counters: &mut ArrivalCounters,
         may_freeze: bool,
-        settings: &Settings,
+        settings: &FreezerSettings,
     ) -> Result<(), FreezeError> {
         if self.plan.is_awake() && !may_freeze {
-            self.due = clock::now() + SECOND;
+            self.due = clock::now() + POLL_INTERVAL;
             return Ok(());
         }
         let containers = self.find(counters)?;
         loop {
-            let look = self.look(&containers, counters, &settings.proc)?;
-            let wait = match self.plan.step(look, may_freeze, settings.times) {
-                Step::Wait(time) => {
+            let sample = self.sample(&containers, counters, &settings.proc)?;
+            let wait = match self.plan.step(sample, may_freeze, settings.times) {
+                FreezeStep::Wait(time) => {
                     if !self.plan.is_frozen() {
-                        // What was found holds between two visits only: while the pod is in use, clients may stay.
+                        // The cached count is valid only between visits: clients may connect while the pod is in use.
                         self.clients = Clients::default();
                     }
                     time
                 }
-                Step::Thaw => {
+                FreezeStep::Thaw => {
                     containers.thaw()?;
                     self.end_page_out();
                     continue;
                 }
-                Step::PageOut => {
+                FreezeStep::PageOut => {
                     self.begin_page_out(&containers, &settings.proc);
                     continue;
                 }
-                Step::Freeze => self.freeze(&containers, counters, look, settings)?,
+                FreezeStep::Freeze => self.freeze(&containers, counters, sample, settings)?,
             };
             self.due = clock::now() + wait;
             return Ok(());
         }
     }
 
-    /// Returns when to look again.
+    /// Attempts to freeze the pod, and returns the delay until the next sample.
     fn freeze(
         &mut self,
         containers: &Containers,
         counters: &mut ArrivalCounters,
-        before: Look,
-        settings: &Settings,
+        before: ActivitySample,
+        settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
         match self.clients.are_connected(&settings.proc, process)? {
-            None => return Ok(COUNTING),
+            None => return Ok(COUNT_POLL_INTERVAL),
             Some(true) => {
-                return Ok(self.plan.disturbed(before, settings.times, Some("clients keep connections to it open")));
+                return Ok(self.plan.aborted(before, settings.times, Some("clients keep connections to it open")));
             }
             Some(false) => {}
         }
@@ -436,15 +438,20 @@ impl Pod {
         }
         containers.thaw()?;
         let reason = (!has_stopped).then_some("one of its processes does not stop");
-        let look = self.look(containers, counters, &settings.proc)?;
-        let wait = self.plan.disturbed(look, settings.times, reason);
-        Ok(if has_stopped { wait } else { RETRY })
+        let sample = self.sample(containers, counters, &settings.proc)?;
+        let wait = self.plan.aborted(sample, settings.times, reason);
+        Ok(if has_stopped { wait } else { RETRY_DELAY })
     }
 
-    fn look(&mut self, containers: &Containers, counters: &ArrivalCounters, proc: &Path) -> Result<Look, FreezeError> {
+    fn sample(
+        &mut self,
+        containers: &Containers,
+        counters: &ArrivalCounters,
+        proc: &Path,
+    ) -> Result<ActivitySample, FreezeError> {
         let arrivals = counters.read(self.candidate.cgroup.id)?;
-        // Of a frozen pod this is not needed, and a thaw must not wait for it.
-        let busy = if self.plan.is_frozen() { Duration::ZERO } else { containers.busy()? };
+        // The CPU time of a frozen pod is not needed, and reading it would delay a thaw.
+        let cpu_time = if self.plan.is_frozen() { Duration::ZERO } else { containers.cpu_time()? };
         let processes = containers.processes();
         if processes.len() > PROCESSES_MAX {
             return Err(FreezeError::Processes);
@@ -453,7 +460,7 @@ impl Pod {
         if !has_command {
             self.own_processes = processes;
         }
-        Ok(Look { at: clock::now(), arrivals, busy, has_command })
+        Ok(ActivitySample { at: clock::now(), arrivals, cpu_time, has_command })
     }
 
     fn thaw(&mut self) {
@@ -495,10 +502,10 @@ impl Pod {
 
     fn report(&self, is_watched: bool) -> PodReport {
         let owner = &self.candidate.pod.owner;
-        let lasting = self.failure.as_ref().filter(|(_, since)| clock::now() > *since + PASSING);
+        let lasting = self.failure.as_ref().filter(|(_, since)| clock::now() > *since + FAILURE_GRACE_PERIOD);
         let unfit = match (self.obstacle, lasting) {
             (Some(obstacle), _) => Some(obstacle),
-            (None, _) if !is_watched => Some("the agent's watchdog does not run"),
+            (None, _) if !is_watched => Some("the agent's watchdog is not running"),
             (None, failure) => failure.map(|(reason, _)| &**reason),
         };
         let state = unfit.map_or_else(|| self.plan.state(), |reason| FreezeState::Unfit(reason.to_owned()));

@@ -12,7 +12,7 @@ use slimfaas_runtime::clock;
 use slimfaas_runtime::net;
 use tokio::sync::watch;
 
-/// Longer than a gateway holds a request when nothing changes.
+/// Timeout of a long poll; longer than a gateway holds a request when nothing changes.
 const DEADLINE: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -58,7 +58,7 @@ impl PolicyClient {
         }
     }
 
-    /// `None`: the policy has not changed.
+    /// Polls a gateway for the policy, and returns `None` if it has not changed.
     async fn ask(
         &self,
         preferred: &mut Option<SocketAddr>,

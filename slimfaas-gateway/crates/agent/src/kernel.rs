@@ -1,7 +1,6 @@
 //! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their maps.
 
 mod arrivals;
-mod attach;
 mod error;
 mod links;
 mod maps;
@@ -11,8 +10,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-pub use arrivals::{ArrivalCounters, ThawReports};
-pub(crate) use attach::detach_pinned;
+pub(crate) use arrivals::{ArrivalCounters, ThawReports};
 use aya::programs::{CgroupSkb, CgroupSockAddr, CgroupSockopt, Program, SockOps};
 use aya::{Ebpf, EbpfLoader};
 use aya_log::EbpfLogger;
@@ -21,6 +19,7 @@ pub use maps::{Forger, KernelCounters};
 use rustix::process::{Resource, Rlimit};
 use slimfaas_ebpf::contract::{map_names, program_names};
 
+use super::bpf;
 use super::desired::{MapChange, MapContents};
 use super::pins::Pins;
 
@@ -39,24 +38,25 @@ const PINNED: [&str; 8] = [
 /// A program's name, with its `enum bpf_attach_type`.
 type Attachment = (&'static str, u32);
 
-/// Attached to the root of the hierarchy.
+/// The programs that attach to the root of the cgroup hierarchy.
 const EVERYWHERE: [Attachment; 4] = [
     (program_names::SOCK_OPS, 3),
     (program_names::CONNECT4, 10),
     (program_names::CONNECT6, 11),
     (program_names::GETSOCKOPT, 21),
 ];
-/// Attached only to pods with a guarded port, since it runs for every packet.
+/// The guard program. It runs for every packet, so it attaches only to pods with a guarded port.
 const GUARD: Attachment = (program_names::GUARD, 0);
-/// Attached only to pods that may be frozen.
+/// The program that counts arrivals. It attaches only to pods that may be frozen.
 const ARRIVALS: Attachment = (program_names::ARRIVALS, 0);
 
+/// Arguments of [`Kernel::load`].
 pub struct LoadOptions<'a> {
-    /// Built by `cargo xtask build-ebpf`.
+    /// The ELF object that `cargo xtask build-ebpf` builds.
     pub object: &'a [u8],
-    /// Where to pin programs and maps. Without it they are removed when this process ends.
+    /// Directory for pinning programs and maps. Without it they are removed when this process ends.
     pub pins: Option<Pins>,
-    /// Also loads what `freezer` needs, which takes older kernels some seconds.
+    /// Loads the freezer's program too, which takes several seconds on older kernels.
     pub freezing: bool,
 }
 
@@ -64,15 +64,17 @@ pub struct LoadOptions<'a> {
 pub struct Kernel {
     ebpf: Ebpf,
     maps: maps::Maps,
-    /// Only if the programs were built with `--log`.
+    /// Reader of the programs' log; present only if they were built with `--log`.
     log: Option<EbpfLogger<ProgramLog>>,
     links: links::CgroupLinks,
 }
 
+/// The verifier's statistics of one eBPF program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadedProgram {
+    /// Name of the program in the ELF object.
     pub name: &'static str,
-    /// Of 8 bytes each, after the verifier's changes.
+    /// Size in 8-byte instructions, after the verifier's rewrites.
     pub instructions: u32,
     /// Instructions that the verifier processed, over all paths; its limit is a million. `None` before Linux 5.16.
     pub verified_instructions: Option<u32>,
@@ -81,6 +83,9 @@ pub struct LoadedProgram {
 impl Kernel {
     /// Loads the programs without attaching them. With pins, the maps of an earlier agent are reused with their
     /// contents.
+    ///
+    /// # Errors
+    /// Fails if the object is invalid or incomplete, the kernel rejects it, or the maps cannot be pinned.
     pub fn load(options: LoadOptions<'_>) -> Result<Self, KernelError> {
         // Before Linux 5.11 maps count as locked memory, which containers may have little of. If this fails, so does
         // loading, with a better error.
@@ -110,8 +115,11 @@ impl Kernel {
     }
 
     /// Attaches the guard to pods, as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
-    /// detaches the programs of an earlier agent. After an error the earlier programs stay, and the new ones are
-    /// removed.
+    /// detaches the programs of an earlier agent.
+    ///
+    /// # Errors
+    /// Fails if a link cannot be created, pinned or removed. If attaching fails, the earlier programs stay and the new
+    /// ones are removed.
     pub fn attach(&mut self, root: &Path, guarded: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         self.guard(guarded).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
             if let Err(error) = self.links.abandon() {
@@ -128,38 +136,48 @@ impl Kernel {
         })
     }
 
-    /// Attaches the guard to exactly these cgroups of pods, by inode number; skips those that no longer exist. Tries
-    /// all of them and returns the first error.
+    /// Attaches the guard to exactly these cgroups of pods, by inode number; skips those that no longer exist.
+    ///
+    /// # Errors
+    /// Returns the first failure to attach or detach, after attempting every pod.
     pub fn guard(&mut self, pods: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         let what = attachable(&self.ebpf, GUARD)?;
-        let beginning = format!("{}-", what.name);
+        let prefix = format!("{}-", what.name);
         let wanted: BTreeMap<String, &Path> =
-            pods.iter().map(|(id, path)| (format!("{beginning}{id}"), path.as_path())).collect();
+            pods.iter().map(|(id, path)| (format!("{prefix}{id}"), path.as_path())).collect();
         let mut result = Ok(());
         for (link, path) in &wanted {
             if !self.links.has(link) {
                 result = result.and(self.links.add(link.clone(), what, path).or_else(KernelError::unless_gone));
             }
         }
-        for link in self.links.beginning_with(&beginning) {
+        for link in self.links.with_prefix(&prefix) {
             if !wanted.contains_key(&link) {
-                let fail = |source| KernelError::Link { name: what.name, doing: "detach", source };
+                let fail = |source| KernelError::Link { name: what.name, operation: "detach", source };
                 result = result.and(self.links.remove(&link).map_err(fail));
             }
         }
         result
     }
 
-    /// For pods that may be frozen; only once.
+    /// Takes the maps and the program that the freezer needs. Call it only once.
     pub(crate) fn take_arrivals(&mut self) -> Result<(ArrivalCounters, ThawReports), KernelError> {
         ArrivalCounters::take(&mut self.ebpf)
     }
 
+    /// Reads the current contents of the maps.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read.
     pub fn read(&self) -> Result<MapContents, KernelError> {
         self.maps.read()
     }
 
-    /// Applies changes in order. After an error, [`Kernel::read`] shows which ones took effect.
+    /// Applies changes in order.
+    ///
+    /// # Errors
+    /// Stops at the first write that fails, for example to a full map. [`Kernel::read`] shows which changes took
+    /// effect.
     pub fn apply(&mut self, changes: &[MapChange]) -> Result<(), KernelError> {
         changes.iter().try_for_each(|change| self.maps.apply(*change))
     }
@@ -168,10 +186,18 @@ impl Kernel {
         self.log.iter_mut().for_each(EbpfLogger::flush);
     }
 
+    /// Reads the programs' counters, summed over all CPUs.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
     pub fn counters(&self) -> Result<KernelCounters, KernelError> {
         self.maps.counters()
     }
 
+    /// Returns the recent sources of forged tags, sorted by address.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
     pub fn forgers(&self) -> Result<Vec<Forger>, KernelError> {
         self.maps.forgers()
     }
@@ -180,10 +206,13 @@ impl Kernel {
         program(&self.ebpf, name).is_ok_and(|program| program.fd().is_ok())
     }
 
+    /// Returns the verifier's statistics of the loaded programs.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the query.
     pub fn programs(&self) -> Result<Vec<LoadedProgram>, KernelError> {
         let info = |(name, _)| {
-            let info =
-                program(&self.ebpf, name)?.info().map_err(|error| KernelError::program(name, "ask about", error))?;
+            let info = program(&self.ebpf, name)?.info().map_err(|error| KernelError::program(name, "query", error))?;
             Ok(LoadedProgram {
                 name,
                 instructions: info.size_translated().unwrap_or(0) / 8,
@@ -201,10 +230,13 @@ fn programs() -> impl Iterator<Item = Attachment> {
 
 /// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses. Its own are four on
 /// the root, and one on each pod with a guarded port.
+///
+/// # Errors
+/// Fails if the cgroup cannot be opened or queried.
 pub fn attached_programs(cgroup: &Path) -> Result<usize, KernelError> {
     let fail = |source| KernelError::Cgroup { path: cgroup.to_owned(), source };
     let file = File::open(cgroup).map_err(fail)?;
-    let count = |(_, attach_type)| attach::count_attached(file.as_fd(), attach_type).map_err(fail);
+    let count = |(_, attach_type)| bpf::count_attached(file.as_fd(), attach_type).map_err(fail);
     programs().map(count).sum()
 }
 

@@ -15,11 +15,11 @@ use slimfaas_config::{Log, LogFormat};
 use slimfaas_runtime::signal::Termination;
 use slimfaas_telemetry::log;
 
-/// Identity cannot run on this node, or the command failed.
-const EXIT_LACKING: u8 = 1;
-/// `EX_USAGE`.
+/// Exit status if identity cannot run on this node, or the command failed.
+const EXIT_FAILURE: u8 = 1;
+/// Exit status for invalid arguments (`EX_USAGE`).
 const EXIT_USAGE: u8 = 64;
-/// `EX_IOERR`.
+/// Exit status if the output could not be written (`EX_IOERR`).
 const EXIT_OUTPUT: u8 = 74;
 
 /// The node agent of SlimFaas: tags connections and guards private functions in the kernel
@@ -107,7 +107,7 @@ fn main() -> ExitCode {
             Err(_) => ExitCode::from(EXIT_OUTPUT),
         },
         Err(error) => match writeln!(io::stderr(), "slimfaas-agent: {error:#}") {
-            Ok(()) => ExitCode::from(EXIT_LACKING),
+            Ok(()) => ExitCode::from(EXIT_FAILURE),
             Err(_) => ExitCode::from(EXIT_OUTPUT),
         },
     }
@@ -148,7 +148,7 @@ fn check(json: bool) -> ExitCode {
     match write_report(&report, json) {
         Err(_) => ExitCode::from(EXIT_OUTPUT),
         Ok(()) if report.identity_can_run => ExitCode::SUCCESS,
-        Ok(()) => ExitCode::from(EXIT_LACKING),
+        Ok(()) => ExitCode::from(EXIT_FAILURE),
     }
 }
 

@@ -1,5 +1,5 @@
-//! What the agent has learnt from the API server, the gateways, the Secret and the node, and the map contents that
-//! follow from it. Pure.
+//! The state that the agent has observed from the API server, the gateways, the Secret and the node, and the map
+//! contents that follow from it. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,16 +15,16 @@ pub(crate) type CgroupId = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct FoundCgroups {
-    pub root: CgroupId,
+    pub(crate) root: CgroupId,
     /// The parents of all pods of a kubelet.
-    pub parents: BTreeSet<CgroupId>,
-    pub pods: BTreeMap<Arc<str>, PodCgroup>,
+    pub(crate) parents: BTreeSet<CgroupId>,
+    pub(crate) pods: BTreeMap<Arc<str>, PodCgroup>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PodCgroup {
-    pub id: CgroupId,
-    pub path: PathBuf,
+    pub(crate) id: CgroupId,
+    pub(crate) path: PathBuf,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ impl ObservedState {
         self.pods.remove(uid);
     }
 
-    /// Where the processes of a pod are.
+    /// Returns the cgroup of the pod with this UID.
     pub(crate) fn cgroup(&self, uid: &str) -> Option<&PodCgroup> {
         self.found.pods.get(uid)
     }
@@ -55,7 +55,7 @@ impl ObservedState {
         self.listed = true;
     }
 
-    /// Returns whether something changed.
+    /// Stores the result of a cgroup scan, and returns whether it changed.
     pub(crate) fn set_found(&mut self, found: FoundCgroups) -> bool {
         let changed = self.found != found;
         self.found = found;
@@ -66,7 +66,7 @@ impl ObservedState {
         self.policy = Some(policy);
     }
 
-    /// Returns whether the keys changed.
+    /// Stores the tag keys, and returns whether they changed.
     pub(crate) fn set_keys(&mut self, keys: TagKeys) -> bool {
         let generation = self.keys.generation;
         let changed = keys != TagKeys { generation: keys.generation, ..self.keys };
@@ -76,12 +76,12 @@ impl ObservedState {
         changed
     }
 
-    /// Pods whose cgroup was not found: it is about to be created, or the pod runs under another kernel.
+    /// Counts the pods whose cgroup was not found: it is about to be created, or the pod runs under another kernel.
     pub(crate) fn awaited(&self) -> usize {
         self.pods.keys().filter(|uid| !self.found.pods.contains_key(*uid)).count()
     }
 
-    /// What the agent still waits for; for people.
+    /// Describes the inputs that the agent is still waiting for.
     pub(crate) fn pending(&self) -> Vec<&'static str> {
         let missing = [
             (!self.listed, "the node's pods from the API server"),

@@ -12,36 +12,52 @@ const PINS: &str = "slimfaas";
 /// The eBPF programs, next to the agent's executable.
 const OBJECT: &str = "slimfaas-programs.o";
 
+/// A file or mount that the agent needs is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentPathsError {
+    /// The node does not meet the listed requirements.
     #[error("identity cannot run on this node: {0} (see `slimfaas-agent check`)")]
-    Lacking(String),
+    Unsupported(String),
+    /// The ELF object with the eBPF programs could not be read.
     #[error(
         "cannot read the eBPF programs {path}: {source} (images contain them; `cargo xtask build-ebpf` builds them)"
     )]
-    Object { path: PathBuf, source: io::Error },
+    Object {
+        /// Path of the object file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The path of the running binary is unknown.
     #[error("cannot find this executable: {0}")]
     Own(io::Error),
 }
 
+/// The mounts that the agent uses on this node.
 #[derive(Clone, Debug)]
 pub struct AgentPaths {
     /// The root of the whole cgroup v2 hierarchy.
-    pub cgroups: PathBuf,
-    /// `None`: no writable bpffs is mounted.
+    pub(crate) cgroups: PathBuf,
+    /// Directory for pins; `None` if no writable bpffs is mounted.
     pub pins: Option<Pins>,
 }
 
 impl AgentPaths {
-    /// Fails with a list of everything that is missing.
+    /// Checks the node's requirements and locates the mounts.
+    ///
+    /// # Errors
+    /// Fails with a list of all mandatory requirements that are not met.
     pub fn find() -> Result<Self, AgentPathsError> {
         Self::of(&Facts::read(Path::new("/")))
     }
 
     /// The root of the whole cgroup v2 hierarchy, for a process without the agent's capabilities.
+    ///
+    /// # Errors
+    /// Fails if the hierarchy is not mounted, or only a subtree is.
     pub fn find_cgroups() -> Result<PathBuf, AgentPathsError> {
         let found = Facts::read(Path::new("/")).cgroup_roots.into_iter().next();
-        found.ok_or_else(|| AgentPathsError::Lacking("cgroup v2: the whole hierarchy is not mounted".to_owned()))
+        found.ok_or_else(|| AgentPathsError::Unsupported("cgroup v2: the whole hierarchy is not mounted".to_owned()))
     }
 
     fn of(facts: &Facts) -> Result<Self, AgentPathsError> {
@@ -49,7 +65,7 @@ impl AgentPaths {
         let missing = report.findings.iter().filter(|finding| finding.state == FindingState::Missing);
         let missing: Vec<String> = missing.map(|finding| format!("{}: {}", finding.topic, finding.found)).collect();
         let Some(cgroups) = facts.cgroup_roots.first().filter(|_| missing.is_empty()) else {
-            return Err(AgentPathsError::Lacking(missing.join("; ")));
+            return Err(AgentPathsError::Unsupported(missing.join("; ")));
         };
         let mounts = facts.mounts.as_deref().unwrap_or_default();
         let bpffs = mounts.iter().find(|mount| mount.is_bpffs() && !mount.read_only);
@@ -58,6 +74,9 @@ impl AgentPaths {
 }
 
 /// Reads the eBPF programs from `named`, by default from the file next to this executable.
+///
+/// # Errors
+/// Fails if the file cannot be located or read.
 pub fn read_object(named: Option<&Path>) -> Result<Vec<u8>, AgentPathsError> {
     let path = match named {
         Some(path) => path.to_owned(),

@@ -10,26 +10,28 @@ use std::path::{Path, PathBuf};
 
 use slimfaas_ebpf::contract::MAPS_VERSION;
 
-use super::kernel::detach_pinned;
+use super::bpf::detach_pinned;
 
 const MAPS: &str = "maps-";
 const LINKS: &str = "links-";
 
+/// A failed file operation in the bpffs.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} {path}: {source} (check that it is in a writable bpffs)")]
+#[error("cannot {operation} {path}: {source} (check that it is in a writable bpffs)")]
 pub struct PinsError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
+/// The agent's directory of pinned links and maps.
 #[derive(Clone, Debug)]
 pub struct Pins {
     root: PathBuf,
 }
 
 impl Pins {
-    /// `root` is a directory of a bpffs for the agent alone; it may not exist yet.
+    /// Uses `root`, a directory in a bpffs that is reserved for the agent and need not exist yet.
     pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
@@ -66,6 +68,9 @@ impl Pins {
     }
 
     /// Detaches the programs and removes all pins. Returns the number of removed links and maps.
+    ///
+    /// # Errors
+    /// Fails if a pin cannot be listed, detached or removed.
     pub fn detach(&self) -> Result<usize, PinsError> {
         let mut removed = 0;
         let entries = self.entries()?;
@@ -78,14 +83,14 @@ impl Pins {
         }
         match fs::remove_dir(&self.root) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(PinsError { doing: "remove", path: self.root.clone(), source })
+                Err(PinsError { operation: "remove", path: self.root.clone(), source })
             }
             _ => Ok(removed),
         }
     }
 
     fn entries(&self) -> Result<Vec<String>, PinsError> {
-        let fail = |source| PinsError { doing: "list", path: self.root.clone(), source };
+        let fail = |source| PinsError { operation: "list", path: self.root.clone(), source };
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -101,25 +106,25 @@ impl Pins {
 }
 
 fn create(path: &Path) -> Result<(), PinsError> {
-    fs::create_dir_all(path).map_err(|source| PinsError { doing: "create", path: path.to_owned(), source })
+    fs::create_dir_all(path).map_err(|source| PinsError { operation: "create", path: path.to_owned(), source })
 }
 
 /// Detaches the links in a directory and removes it; returns their number.
 pub(crate) fn remove_links(path: &Path) -> Result<usize, PinsError> {
     for link in files(path)? {
-        detach_pinned(&link).map_err(|source| PinsError { doing: "detach", path: link, source })?;
+        detach_pinned(&link).map_err(|source| PinsError { operation: "detach", path: link, source })?;
     }
     remove(path)
 }
 
 fn files(path: &Path) -> Result<Vec<PathBuf>, PinsError> {
-    let fail = |source| PinsError { doing: "list", path: path.to_owned(), source };
+    let fail = |source| PinsError { operation: "list", path: path.to_owned(), source };
     fs::read_dir(path).map_err(fail)?.map(|entry| entry.map(|entry| entry.path()).map_err(fail)).collect()
 }
 
 /// Removes a directory with its files; returns their number.
 fn remove(path: &Path) -> Result<usize, PinsError> {
-    let fail = |source| PinsError { doing: "remove", path: path.to_owned(), source };
+    let fail = |source| PinsError { operation: "remove", path: path.to_owned(), source };
     let files = files(path)?;
     for file in &files {
         fs::remove_file(file).map_err(fail)?;

@@ -1,4 +1,4 @@
-//! The agent's main loop: collects knowledge and updates the kernel.
+//! The agent's main loop: observes the node and reconciles the BPF maps.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 
 use super::cgroups;
 use super::desired::MapContents;
-use super::freezer::{self, Candidate, Candidates, FreezeOptions, Freezer};
+use super::freezer::{self, Candidates, FreezeCandidate, FreezeOptions, Freezer};
 use super::gateways::PolicyClient;
 use super::kernel::{Kernel, KernelError, LoadOptions};
 use super::observed::ObservedState;
@@ -36,14 +36,14 @@ use super::status::{self, AgentStatus};
 
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect anywhere, since a
 /// process without a known cgroup has no identity.
-const SCAN_PERIOD_EXPECTANT: Duration = Duration::from_millis(10);
-/// Scan period otherwise; also the period of the shown counters.
+const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
+/// Default period of cgroup scans, and of metric updates.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
-/// How long after a pod event the short period applies: a pod's cgroup may never appear.
-const EXPECTANT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Kubernetes takes about a minute to update a mounted Secret.
+/// Time after a pod event for which the short scan period applies: a pod's cgroup may never appear.
+const FAST_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Poll interval for the tag keys. Kubernetes takes about a minute to update a mounted Secret.
 const KEYS_PERIOD: Duration = Duration::from_secs(5);
-/// Pod events that are applied together.
+/// Maximum number of pod events that are applied together.
 const BATCH: usize = 512;
 
 /// The command line of `slimfaas-agent run`.
@@ -51,69 +51,91 @@ const BATCH: usize = 512;
 pub struct RunOptions {
     /// File of the eBPF programs [default: the one next to this executable]
     #[arg(long, env = "SLIMFAAS_PROGRAMS")]
-    pub programs: Option<PathBuf>,
+    programs: Option<PathBuf>,
     /// This node's name in Kubernetes
     #[arg(long, env = "SLIMFAAS_NODE_NAME")]
-    pub node: String,
+    node: String,
     /// This agent's name on the peer port, usually that of its pod
     #[arg(long, env = "HOSTNAME", default_value = "slimfaas-agent")]
-    pub name: String,
+    name: String,
     /// Directory of the identity Secret: salt and current, and next and previous during a rotation
     #[arg(long, env = "SLIMFAAS_IDENTITY_SECRETS", default_value = "/etc/slimfaas/identity")]
-    pub secrets: PathBuf,
+    secrets: PathBuf,
     /// File with the peer key
     #[arg(long, env = "SLIMFAAS_PEER_KEY_FILE", default_value = "/etc/slimfaas/peer/key")]
-    pub peer_key: PathBuf,
+    peer_key: PathBuf,
     /// Host and port of the gateways' peer port
     #[arg(long, env = "SLIMFAAS_GATEWAYS", default_value = "slimfaas-peers:3262")]
-    pub gateways: String,
+    gateways: String,
     /// Address of /health, /ready and /metrics
     #[arg(long, env = "SLIMFAAS_AGENT_LISTEN", default_value = "0.0.0.0:3263")]
-    pub listen: SocketAddr,
+    listen: SocketAddr,
     /// Cgroup to attach to [default: the root of the hierarchy]
     #[arg(long, env = "SLIMFAAS_CGROUP")]
-    pub cgroup: Option<PathBuf>,
+    cgroup: Option<PathBuf>,
     /// Directory of pins in a bpffs [default: one in the first writable bpffs]
     #[arg(long, env = "SLIMFAAS_PINS")]
-    pub pins: Option<PathBuf>,
+    pins: Option<PathBuf>,
     #[command(flatten)]
-    pub freezing: FreezeOptions,
+    freezing: FreezeOptions,
 }
 
+/// The agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
+    /// The node lacks a requirement, or the eBPF object is missing.
     #[error(transparent)]
     Paths(#[from] AgentPathsError),
+    /// The eBPF programs could not be loaded or attached.
     #[error(transparent)]
     Kernel(#[from] KernelError),
+    /// The identity Secret is unreadable or invalid.
     #[error(transparent)]
     Secret(#[from] IdentitySecretError),
+    /// The client for the peer port could not be set up.
     #[error(transparent)]
     Peers(#[from] BindError),
+    /// The Kubernetes client could not be configured.
     #[error(transparent)]
     Kubernetes(#[from] ConnectError),
+    /// The port for probes and metrics could not be bound.
     #[error("cannot listen on {address}: {source}")]
-    Listen { address: SocketAddr, source: io::Error },
+    Listen {
+        /// The value of `--listen`.
+        address: SocketAddr,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The freezer could not start.
     #[error("cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are mounted writable)")]
     Freezer(#[source] io::Error),
+    /// The cgroup hierarchy could not be scanned.
     #[error("cannot scan the cgroups below {path}: {source}")]
-    Cgroups { path: PathBuf, source: io::Error },
+    Cgroups {
+        /// Root of the scan.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
 }
 
 /// Runs until termination is requested. Pinned programs stay attached after that.
+///
+/// # Errors
+/// Fails if a step of the startup fails. Later failures are logged and retried.
 pub async fn run(options: RunOptions, mut termination: Termination) -> Result<(), AgentError> {
     let mut agent = Agent::start(&options).await?;
     let connector = PeerConnector::new(options.name.as_str().into(), KeySource::File(options.peer_key.clone()))?;
     let gateways = PolicyClient { address: options.gateways.clone(), client: connector.client() };
     let listener =
         status::bind(options.listen).map_err(|source| AgentError::Listen { address: options.listen, source })?;
-    let exchange = agent.start_freezer(&options.freezing)?;
+    let channels = agent.start_freezer(&options.freezing)?;
     let pods = node::follow(&options.node).await?;
     let (policy_sender, policies) = watch::channel(None);
     let (end, ending) = drain::channel();
     let mut tasks = JoinSet::new();
-    if let Some(exchange) = exchange {
-        tasks.spawn(freezer::follow_gateways(options.gateways.clone(), connector.client(), exchange));
+    if let Some(channels) = channels {
+        tasks.spawn(freezer::report_to_gateways(options.gateways.clone(), connector.client(), channels));
     }
     tasks.spawn(connector.run(watch::channel(Arc::from([])).1, ending));
     tasks.spawn(gateways.follow(policy_sender));
@@ -186,21 +208,21 @@ impl Agent {
         Ok(agent)
     }
 
-    /// `None`: no pod is frozen, since nothing would thaw it if the agent failed.
-    fn start_freezer(&mut self, options: &FreezeOptions) -> Result<Option<freezer::Exchange>, AgentError> {
+    /// Starts the freezer. Returns `None` without a watchdog, since nothing would thaw the pods if the agent failed.
+    fn start_freezer(&mut self, options: &FreezeOptions) -> Result<Option<freezer::FreezerChannels>, AgentError> {
         let Some(dir) = &options.watchdog else { return Ok(None) };
         let arrivals = self.kernel.take_arrivals()?;
         let started = Freezer::start(self.root.clone(), dir, options, arrivals);
-        let (freezer, exchange) = started.map_err(AgentError::Freezer)?;
+        let (freezer, channels) = started.map_err(AgentError::Freezer)?;
         self.freezer = Some(freezer);
-        Ok(Some(exchange))
+        Ok(Some(channels))
     }
 
     fn follow_freezable(&self) {
         let Some(freezer) = &self.freezer else { return };
         let candidate = |(uid, pod): (&Arc<str>, &NodePod)| {
             let cgroup = self.observed.cgroup(uid)?.clone();
-            Some((Arc::clone(uid), Candidate { pod: pod.clone(), cgroup }))
+            Some((Arc::clone(uid), FreezeCandidate { pod: pod.clone(), cgroup }))
         };
         freezer.follow(self.freezable.iter().filter_map(candidate).collect::<Candidates>());
     }
@@ -211,10 +233,10 @@ impl Agent {
         mut policies: watch::Receiver<Option<Arc<IdentityPolicy>>>,
     ) {
         let mut pods = pods.ready_chunks(BATCH);
-        let mut expectant_until = clock::now() + EXPECTANT_TIMEOUT;
+        let mut fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
         loop {
-            let is_expectant = self.observed.awaited() > 0 && clock::now() < expectant_until;
-            let period = if is_expectant { SCAN_PERIOD_EXPECTANT } else { SCAN_PERIOD };
+            let is_fast_scan = self.observed.awaited() > 0 && clock::now() < fast_scan_until;
+            let period = if is_fast_scan { FAST_SCAN_PERIOD } else { SCAN_PERIOD };
             let has_event = tokio::select! {
                 biased; // the policy may revoke access
                 Ok(()) = policies.changed() => {
@@ -223,8 +245,8 @@ impl Agent {
                     true
                 }
                 Some(changes) = pods.next() => {
-                    changes.into_iter().for_each(|change| self.learn(change));
-                    expectant_until = clock::now() + EXPECTANT_TIMEOUT;
+                    changes.into_iter().for_each(|change| self.observe(change));
+                    fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
                     true
                 }
                 () = tokio::time::sleep(period) => false,
@@ -240,12 +262,12 @@ impl Agent {
             }
             self.kernel.print_log();
             if clock::now().saturating_duration_since(self.shown) >= SCAN_PERIOD {
-                self.show();
+                self.publish_status();
             }
         }
     }
 
-    fn learn(&mut self, change: NodeChange) {
+    fn observe(&mut self, change: NodeChange) {
         match change {
             NodeChange::Pod(pod) => {
                 let owner = &pod.owner;
@@ -317,10 +339,10 @@ impl Agent {
                 }
             }
         }
-        self.show();
+        self.publish_status();
     }
 
-    fn show(&mut self) {
+    fn publish_status(&mut self) {
         self.shown = clock::now();
         let shown = AgentStatus {
             pending: self.observed.pending(),

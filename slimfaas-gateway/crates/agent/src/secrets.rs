@@ -5,23 +5,36 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use slimfaas_ebpf::contract::{Key, TagKeys};
-use slimfaas_model::identity::keys::{self, KeyFormError};
+use slimfaas_model::identity::keys::{self, KeyFormatError};
 
+/// The identity Secret cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentitySecretError {
+    /// A file could not be read.
     #[error("cannot read {path}: {source} (check the volume of the Secret)")]
-    Read { path: PathBuf, source: io::Error },
+    Read {
+        /// Path of the file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A file does not contain a valid key.
     #[error("{path}: {source}")]
-    Form { path: PathBuf, source: KeyFormError },
+    Malformed {
+        /// Path of the file.
+        path: PathBuf,
+        /// The underlying error.
+        source: KeyFormatError,
+    },
 }
 
-/// The salt never changes while an agent runs.
+/// Reads the identity salt, which never changes while an agent runs.
 pub(crate) fn read_salt(dir: &Path) -> Result<Key, IdentitySecretError> {
     let path = dir.join("salt");
     read(&path)?.ok_or_else(|| IdentitySecretError::Read { path, source: io::ErrorKind::NotFound.into() })
 }
 
-/// `next` and `previous` exist only during a rotation.
+/// Reads the tag keys. `next` and `previous` exist only during a rotation.
 pub(crate) fn read_keys(dir: &Path) -> Result<TagKeys, IdentitySecretError> {
     let [current, next, previous] = ["current", "next", "previous"].map(|name| read(&dir.join(name)));
     Ok(keys::tag_keys(current?, next?, previous?))
@@ -33,7 +46,7 @@ fn read(path: &Path) -> Result<Option<Key>, IdentitySecretError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentitySecretError::Read { path: path.to_owned(), source }),
     };
-    let key = keys::parse(&text).map_err(|source| IdentitySecretError::Form { path: path.to_owned(), source })?;
+    let key = keys::parse(&text).map_err(|source| IdentitySecretError::Malformed { path: path.to_owned(), source })?;
     Ok(Some(key))
 }
 
@@ -58,6 +71,6 @@ mod tests {
         assert_eq!(keys.key(KeySlot::Next), None);
         assert_eq!(keys.key(KeySlot::Previous), Some(Key { k0: 3, k1: 0 }));
         write("next", "x");
-        assert!(matches!(read_keys(dir.path()), Err(IdentitySecretError::Form { .. })));
+        assert!(matches!(read_keys(dir.path()), Err(IdentitySecretError::Malformed { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! `/health`, `/ready` and `/metrics` of the agent.
+//! Serves `/health`, `/ready` and `/metrics` of the agent.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -18,15 +18,15 @@ use tokio::task::JoinSet;
 
 use super::kernel::{Forger, KernelCounters};
 
-/// Only scrapers and probes connect.
+/// Maximum number of open connections; only scrapers and probes connect.
 const CONNECTIONS_MAX: usize = 32;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failed accept, for example when file descriptors have run out.
+/// Retry delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentStatus {
-    /// What the agent waits for; empty when ready.
+    /// Inputs that the agent is waiting for; empty when it is ready.
     pub(crate) pending: Vec<&'static str>,
     pub(crate) counters: KernelCounters,
     pub(crate) forgers: Vec<Forger>,
@@ -86,8 +86,7 @@ fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
     response
 }
 
-/// The Prometheus text format. Written by hand: the client library would not make this shorter, and `telemetry` is the
-/// only module that links it.
+/// Renders the Prometheus text format by hand: the client library would not make this shorter.
 fn metrics(shown: &AgentStatus) -> String {
     let plain = |value: u64| vec![(String::new(), value)];
     let size = |count: usize| plain(count as u64);

@@ -1,5 +1,4 @@
-//! Functions from a static list (`MOCK_KUBERNETES_FUNCTIONS`), and peers from one. Nothing is started, probed or
-//! scaled.
+//! Static lists of functions (`MOCK_KUBERNETES_FUNCTIONS`) and of peers. Nothing is started, probed or scaled.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,16 +12,17 @@ use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_model::spec::Dependency;
 use slimfaas_runtime::net;
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
-use slimfaas_table::view::{Pod, PodState};
+use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::watch;
 
-/// Each function is one external address that always counts as ready.
+/// A cluster in which each function is one external address that always counts as ready.
 pub struct FixedCluster {
     functions: BTreeSet<FunctionId>,
 }
 
 impl FixedCluster {
+    /// Writes `functions` to `table`, as functions of `namespace`.
     pub fn new(functions: Vec<FixedFunction>, namespace: &str, table: &Table) -> Self {
         let mut ids = BTreeSet::new();
         for function in functions {
@@ -76,16 +76,17 @@ impl Cluster for FixedCluster {
     }
 }
 
-/// How often names are resolved: a restarted container may have another address.
-const LOOK_UP_EVERY: Duration = Duration::from_secs(2);
+/// Interval between DNS lookups of peers: a restarted container may have a new address.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Peer discovery from a static list of names and addresses.
 pub struct FixedPeers {
     listed: Vec<PeerNode>,
     peers: watch::Sender<Arc<[Peer]>>,
 }
 
 impl FixedPeers {
-    /// `me` is this gateway's name, which may be in the list.
+    /// Creates the peer list without `me`, the name of this gateway.
     pub fn new(listed: &[PeerNode], me: &str) -> Self {
         let listed: Vec<PeerNode> = listed.iter().filter(|node| node.name != me).cloned().collect();
         // Readiness is unknown here. Peers count as ready, so decisions that need the data of all peers wait for them.
@@ -98,6 +99,7 @@ impl FixedPeers {
         Self { listed, peers }
     }
 
+    /// Subscribes to the peers. A host name has the address [`NOWHERE`] until it is resolved.
     pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
         self.peers.subscribe()
     }
@@ -115,7 +117,7 @@ impl FixedPeers {
             }
             let peers: Arc<[Peer]> = peers.into();
             self.peers.send_if_modified(|known| std::mem::replace(known, Arc::clone(&peers)) != peers);
-            tokio::time::sleep(LOOK_UP_EVERY).await;
+            tokio::time::sleep(RESOLVE_INTERVAL).await;
         }
     }
 }
@@ -160,7 +162,7 @@ mod tests {
             .map(|(id, address, problems)| (id.to_owned(), address.to_owned(), "/base".to_owned(), 1, problems));
         assert_eq!(seen, expected);
         let function = view.route("fibonacci").expect("routed by name");
-        assert_eq!(function.spec.parallel.per_function, Some(2));
+        assert_eq!(function.spec.concurrency.per_function, Some(2));
         assert!(function.pods[0].is_ready());
     }
 

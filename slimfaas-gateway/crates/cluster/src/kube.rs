@@ -1,8 +1,8 @@
 //! Functions as Deployments and StatefulSets of a Kubernetes cluster.
 //!
-//! `watches` follows the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
-//! them, and `worker` writes the table and probes starting pods (`proof`). Nothing here is on a request's path: while
-//! the API server is unavailable, the last known state stays in use.
+//! `watches` watches the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
+//! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
+//! while the API server is unavailable, the last known state stays in use.
 
 mod autoscalers;
 mod events;
@@ -11,9 +11,9 @@ mod jobs;
 mod lease;
 pub mod node;
 mod peer_key;
-mod permissions;
 mod pod;
-mod proof;
+mod rbac;
+mod readiness;
 mod scale;
 mod serving;
 mod watches;
@@ -40,38 +40,42 @@ use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
 use tokio::sync::watch;
 
-use self::events::{Announcements, Announcer};
+use self::events::{EventQueue, EventSender};
 use self::index::Index;
 use self::jobs::KubeJobs;
-use self::permissions::MissingPermissions;
-use self::pod::PodOwner;
+pub use self::pod::PodOwner;
+use self::rbac::MissingPermissions;
 use self::workload::Workload;
 
 /// The API server's UID of an object; never reused.
 type Uid = Arc<str>;
 
+/// Configuration of a [`KubeCluster`].
 pub struct KubeOptions {
     /// The gateway's own namespace, which contains its Lease.
     pub namespace: String,
     /// Further namespaces whose functions are served.
     pub other_namespaces: Vec<String>,
+    /// Template of the URL at which a function's pod is reached.
     pub template: UrlTemplate,
+    /// Name of this gateway's pod.
     pub pod_name: String,
+    /// TCP port on which gateways accept connections from peers.
     pub peer_port: u16,
     /// The gateways create and share the peer key themselves.
     pub shares_key: bool,
-    /// Maps workloads to identities; without it, the kernel's information about callers cannot be used.
+    /// Salt of the hash that maps workloads to identities. Without it, in-kernel identity is disabled.
     pub salt: Option<Key>,
 }
 
-/// The functions of some namespaces. Starts no watch before [`KubeCluster::run`].
+/// The functions of the watched namespaces. No watch starts before [`KubeCluster::run`].
 pub struct KubeCluster {
     client: Client,
     options: KubeOptions,
     table: Arc<Table>,
     index: Mutex<Index>,
-    announcer: Announcer,
-    announcements: Mutex<Option<Announcements>>,
+    event_sender: EventSender,
+    event_queue: Mutex<Option<EventQueue>>,
     /// The gateway's own workload, once its pod was found.
     own_workload: Mutex<Option<PodOwner>>,
     dependencies: watch::Sender<u64>,
@@ -86,6 +90,7 @@ pub struct KubeCluster {
     jobs: KubeJobs,
 }
 
+/// The Kubernetes client could not be configured.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot configure the Kubernetes client (in a pod, check its service account; elsewhere, check KUBECONFIG; without a \
@@ -95,15 +100,18 @@ pub struct ConnectError(#[source] Box<dyn std::error::Error + Send + Sync>);
 
 impl KubeCluster {
     /// Finds the API server by the pod's service account or a kubeconfig; sends no request yet.
+    ///
+    /// # Errors
+    /// Fails if neither provides a valid client configuration.
     pub async fn connect(options: KubeOptions, table: Arc<Table>) -> Result<Arc<Self>, ConnectError> {
         let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
-        let (announcer, announcements) = events::channel();
+        let (event_sender, event_queue) = events::channel();
         Ok(Arc::new(Self {
             client,
             table,
             index: Mutex::new(Index::new(options.template.clone())),
-            announcer,
-            announcements: Mutex::new(Some(announcements)),
+            event_sender,
+            event_queue: Mutex::new(Some(event_queue)),
             own_workload: Mutex::default(),
             dependencies: watch::Sender::new(0),
             peers: watch::Sender::new(Arc::new([])),
@@ -119,40 +127,42 @@ impl KubeCluster {
         }))
     }
 
-    /// Changes whenever the result of `dependency_ready` may have changed.
+    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
         self.dependencies.subscribe()
     }
 
+    /// Subscribes to the peers: the other pods of the gateway's own workload.
     pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
         self.peers.subscribe()
     }
 
-    /// The gateways that the gateway's own workload requests.
+    /// Subscribes to the set of gateways that the gateway's own workload requests.
     pub fn desired(&self) -> watch::Receiver<DesiredNodes> {
         self.desired.subscribe()
     }
 
-    /// The shared keys of the peer port; empty until the API server has answered.
+    /// Subscribes to the shared keys of the peer port, which are empty until the API server has responded.
     pub fn peer_keys(&self) -> watch::Receiver<Arc<Keys>> {
         self.peer_keys.subscribe()
     }
 
-    /// Whether all pods are listed; until then the peers are unknown.
+    /// Subscribes to whether the initial list of pods is complete; until then the peers are unknown.
     pub fn is_listed(&self) -> watch::Receiver<bool> {
         self.listed.subscribe()
     }
 
-    /// Whether this gateway is the leader.
+    /// Subscribes to whether this gateway holds the leader Lease.
     pub fn leads(&self) -> watch::Receiver<bool> {
         self.leads.subscribe()
     }
 
+    /// Subscribes to whether this gateway has no peers.
     pub fn is_alone(&self) -> watch::Receiver<bool> {
         self.alone.subscribe()
     }
 
-    /// The identity policy; empty until everything is listed, and without a salt.
+    /// Subscribes to the identity policy, which is empty without a salt and until the initial lists are complete.
     pub fn identities(&self) -> watch::Receiver<Arc<IdentityTable>> {
         self.identities.subscribe()
     }
@@ -190,7 +200,7 @@ impl Cluster for KubeCluster {
     fn report_attention(&self, function: &FunctionId, text: &str) {
         let workload = self.index().function_workload(function).map(Workload::reference);
         if let Some(about) = workload {
-            self.announcer.attention(about, text);
+            self.event_sender.attention(about, text);
         }
     }
 }

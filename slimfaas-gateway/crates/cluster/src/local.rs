@@ -1,7 +1,8 @@
 //! Functions as child processes, from `slimfaas.local.yaml`.
 //!
-//! `manifest` reads the file, and `supervisor` is the [`slimfaas_table::cluster::Cluster`]. Each replica is a task (`replica`)
-//! with a child process (`process`) and a port of its own (`ports`).
+//! [`manifest`] reads the file, `supervisor` holds the state of the [`LocalCluster`], and `worker` spawns a task for
+//! each replica (`replica`), job run (`job_runner`) and dependency (`dependency`). Each task owns a child process
+//! (`process`) and may lease a port (`ports`).
 
 mod caller;
 pub mod child;
@@ -10,6 +11,7 @@ mod document;
 mod env_file;
 mod expand;
 mod freeze;
+mod job_runner;
 mod jobs;
 pub mod manifest;
 mod output;
@@ -21,6 +23,7 @@ mod replica;
 mod schema;
 mod state;
 mod supervisor;
+mod worker;
 
 pub use caller::LocalCallers;
 pub use output::Output;

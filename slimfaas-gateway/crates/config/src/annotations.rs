@@ -1,4 +1,4 @@
-//! Parses `SlimFaas/…` annotations to a `FunctionSpec`.
+//! Parses `SlimFaas/…` annotations to a `FunctionSpec`. Pure.
 //!
 //! `ANNOTATIONS` defines all annotations. An invalid value never removes a function: it keeps the last valid value,
 //! else the default, and is reported as a [`Problem`]. Invalid visibility and trust are always private and untrusted,
@@ -25,16 +25,16 @@ use crate::suggest;
 const PREFIX: &str = "SlimFaas/";
 const FUNCTION: &str = "SlimFaas/Function";
 
-/// More replicas are most likely a typo, and would harm the whole cluster.
+/// Upper bound on replica counts. More replicas are most likely a typo, and would harm the whole cluster.
 const REPLICAS_MAX: u32 = 10_000;
 
-/// The original's largest number, often used for "no limit" or "never". In seconds: 68 years.
+/// The largest integer in SlimFaas (.NET), often used for "no limit" or "never". In seconds, it is 68 years.
 const NUMBER_MAX: u32 = i32::MAX as u32;
 
-/// A day. The request holds a slot until its response starts.
+/// Maximum `HttpTimeout` in seconds: one day. The request holds a slot until its response starts.
 const HTTP_TIMEOUT_SECS_MAX: u32 = 86_400;
 
-/// Problems per function, so that its status and events stay readable.
+/// Maximum problems per function, so that its status and events stay readable.
 const PROBLEMS_MAX: usize = 32;
 
 /// Characters of a value that are quoted in a message.
@@ -64,13 +64,14 @@ struct SpecDraft<'a> {
     problems: Problems,
 }
 
-/// The default visibility comes before the lists that use it, and new names come before old ones.
+/// All annotations, in parsing order. The default visibility comes before the lists that use it, and new names come
+/// before old ones.
 const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: FUNCTION,
         allowed: "`true`",
         default: "",
-        doc: "Makes a workload a function. Not case sensitive; all other values: not a function.",
+        doc: "Makes a workload a function. The value is case-insensitive; any other value disables it.",
         read: |_, _| {},
     },
     Annotation {
@@ -79,7 +80,7 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "0",
         doc: "Replicas that keep running without calls.",
         read: |draft, from| {
-            draft.spec.replicas_min = draft.whole(from, 0..=REPLICAS_MAX, draft.last.replicas_min);
+            draft.spec.replicas_min = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_min);
         },
     },
     Annotation {
@@ -88,7 +89,7 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "1",
         doc: "Replicas when the function wakes from zero. Functions that depend on it wait until as many are ready.",
         read: |draft, from| {
-            draft.spec.replicas_at_start = draft.whole(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
+            draft.spec.replicas_at_start = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
         },
     },
     Annotation {
@@ -98,7 +99,7 @@ const ANNOTATIONS: &[Annotation] = &[
         doc: "Seconds without a call after which the function returns to `ReplicasMin`.",
         read: |draft, from| {
             let last = u32::try_from(draft.last.idle_timeout.as_secs()).unwrap_or(NUMBER_MAX);
-            let seconds = draft.whole(from, 0..=NUMBER_MAX, last);
+            let seconds = draft.integer(from, 0..=NUMBER_MAX, last);
             draft.spec.idle_timeout = std::time::Duration::from_secs(seconds.into());
         },
     },
@@ -111,7 +112,7 @@ const ANNOTATIONS: &[Annotation] = &[
               keeps stay frozen without a limit. `0`: they are not frozen ([freezing.md](freezing.md)).",
         read: |draft, from| {
             let last = draft.last.freeze_for.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(NUMBER_MAX));
-            let seconds = draft.whole(from, 0..=NUMBER_MAX, last);
+            let seconds = draft.integer(from, 0..=NUMBER_MAX, last);
             draft.spec.freeze_for = (seconds > 0).then(|| std::time::Duration::from_secs(seconds.into()));
         },
     },
@@ -119,19 +120,19 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/NumberParallelRequest",
         allowed: "1 to 2147483647",
         default: "no limit for synchronous calls, 10 for asynchronous ones",
-        doc: "Concurrent requests to all pods, from all gateways together. When set, synchronous and asynchronous calls \
-              share the limit ([how it holds](scaling.md#limits-on-parallel-calls)).",
+        doc: "Maximum concurrent requests to all pods, from all gateways together. When set, synchronous and \
+              asynchronous calls share the limit ([concurrency limits](scaling.md#concurrency-limits)).",
         read: |draft, from| {
-            draft.spec.parallel.per_function = draft.limit(from, draft.last.parallel.per_function);
+            draft.spec.concurrency.per_function = draft.limit(from, draft.last.concurrency.per_function);
         },
     },
     Annotation {
         name: "SlimFaas/NumberParallelRequestPerPod",
         allowed: "1 to 2147483647",
         default: "no limit for synchronous calls, 10 for asynchronous ones",
-        doc: "Concurrent requests to one pod, from all gateways together.",
+        doc: "Maximum concurrent requests to one pod, from all gateways together.",
         read: |draft, from| {
-            draft.spec.parallel.per_pod = draft.limit(from, draft.last.parallel.per_pod);
+            draft.spec.concurrency.per_pod = draft.limit(from, draft.last.concurrency.per_pod);
         },
     },
     Annotation {
@@ -145,8 +146,8 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/DependsOn",
         allowed: "comma-separated names, or a JSON array of them",
         default: "empty",
-        doc: "What must be ready before the function wakes: functions, other workloads of the namespace, or \
-              `processes:<name>` for a helper process of the local mode. Calls of the function keep them awake too.",
+        doc: "Dependencies that must be ready before the function wakes: functions, other workloads of the namespace, \
+              or `processes:<name>` for a helper process of local mode. Calls of the function keep them awake too.",
         read: lists::depends_on,
     },
     Annotation {
@@ -160,8 +161,8 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/SubscribeEvents",
         allowed: "comma-separated `[Public:\\|Private:]event`",
         default: "empty",
-        doc: "Events that the function receives. Without a prefix, `DefaultVisibility` decides who may publish them; \
-              an unknown prefix counts as `Private:`.",
+        doc: "Events that the function receives. Without a prefix, `DefaultVisibility` decides which callers may \
+              publish them; an unknown prefix counts as `Private:`.",
         read: lists::subscribe_events,
     },
     Annotation {
@@ -216,10 +217,10 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/DirectAccess",
         allowed: "`ByVisibility`, `Open`, `Guarded`",
         default: "`ByVisibility`",
-        doc: "With node agents: who may connect to the function's pods directly, without the gateway. `ByVisibility`: \
-              for a private function without public paths its authorized callers, for others everyone. `Open`: \
-              everyone. `Guarded`: only the gateway and the node's own probes, so that limits and scaling apply to \
-              every call.",
+        doc: "With node agents: the callers that may connect to the function's pods directly, without the gateway. \
+              `ByVisibility`: for a private function without public paths its authorized callers, for others everyone. \
+              `Open`: everyone. `Guarded`: only the gateway and the node's own probes, so that limits and scaling \
+              apply to every call.",
         read: |draft, from| draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, draft.last.direct_access),
     },
     Annotation {
@@ -262,8 +263,8 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/OpenApi",
         allowed: "a path, `none`",
         default: "tries the usual paths",
-        doc: "Where the function serves its OpenAPI document, which becomes a part of the gateway's `/openapi.json` \
-              ([openapi.md](openapi.md)).",
+        doc: "The path at which the function serves its OpenAPI document, which becomes a part of the gateway's \
+              `/openapi.json` ([openapi.md](openapi.md)).",
         read: api_document,
     },
 ];
@@ -302,17 +303,17 @@ fn api_document(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     };
 }
 
-/// Whether the workload with these annotations is a function.
+/// Returns whether the workload with these annotations is a function.
 pub fn is_function(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(FUNCTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
-/// The spec of a new function: invalid values get their defaults.
+/// Parses the annotations of a new function. Invalid values get their defaults.
 pub fn parse(annotations: &BTreeMap<String, String>) -> (FunctionSpec, Vec<Problem>) {
     parse_with_last_good(annotations, None)
 }
 
-/// The spec of a function: invalid values keep those of `last`, absent ones get their defaults.
+/// Parses the annotations of a function. Invalid values keep those of `last`; absent ones get their defaults.
 pub fn parse_with_last_good(
     annotations: &BTreeMap<String, String>,
     last: Option<&FunctionSpec>,
@@ -335,7 +336,7 @@ pub fn parse_with_last_good(
 }
 
 impl SpecDraft<'_> {
-    fn whole(&mut self, from: AnnotationText<'_>, range: RangeInclusive<u32>, used: u32) -> u32 {
+    fn integer(&mut self, from: AnnotationText<'_>, range: RangeInclusive<u32>, used: u32) -> u32 {
         match from.text.trim().parse() {
             Ok(number) if range.contains(&number) => number,
             _ => {
@@ -346,7 +347,7 @@ impl SpecDraft<'_> {
         }
     }
 
-    /// A limit of concurrent requests.
+    /// Parses a concurrency limit.
     fn limit(&mut self, from: AnnotationText<'_>, used: Option<u32>) -> Option<u32> {
         match from.text.trim().parse() {
             Ok(number) if (1..=NUMBER_MAX).contains(&number) => Some(number),
@@ -362,7 +363,7 @@ impl SpecDraft<'_> {
         }
     }
 
-    /// One of `words`, not case sensitive.
+    /// Parses one of `words`, ignoring case.
     fn choice<T: Copy + PartialEq>(&mut self, from: AnnotationText<'_>, words: &[(&str, T)], used: T) -> T {
         let text = from.text.trim();
         if let Some((_, value)) = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)) {
@@ -387,7 +388,7 @@ impl SpecDraft<'_> {
     }
 }
 
-/// At most [`PROBLEMS_MAX`] problems.
+/// A list of problems, truncated after [`PROBLEMS_MAX`].
 #[derive(Default)]
 struct Problems(Vec<Problem>);
 
@@ -405,12 +406,12 @@ impl Problems {
     }
 }
 
-/// The message about an invalid value.
+/// Returns the message about an invalid value.
 pub(crate) fn unusable(found: &str, allowed: &str, used: &str) -> String {
     format!("found {found}; allowed: {allowed}; used instead: {used}")
 }
 
-/// A user's text for a message: short, on one line.
+/// Quotes user input for a message, truncated and escaped to one line.
 pub(crate) fn quoted(text: &str) -> String {
     format!("{:?}", excerpt(text))
 }
@@ -422,7 +423,7 @@ fn excerpt(text: &str) -> String {
     }
 }
 
-/// The text of `docs/annotations.md`.
+/// Returns the text of `docs/annotations.md`.
 pub fn reference() -> String {
     let mut out = include_str!("annotations/head.md").to_owned();
     for annotation in ANNOTATIONS {

@@ -1,10 +1,12 @@
-//! Environment variables to `Config`.
+//! Loads [`Config`] from environment variables.
 //!
-//! `options` and `otlp` define all options. Invalid values are all reported at once and prevent the start. Unknown names
-//! that look like options cause a warning.
+//! `schema` defines how an option is declared, and `options` and `otlp` list all options. Invalid values are all
+//! reported at once and prevent startup. Unknown names that look like options cause a warning.
 
+mod draft;
 mod options;
 mod otlp;
+mod schema;
 #[cfg(test)]
 mod tests;
 mod unused;
@@ -15,8 +17,10 @@ use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use options::{ConfigDraft, EnvOption, OPTIONS, OptionValue, Orchestrator};
+use draft::{ConfigDraft, Orchestrator};
+use options::OPTIONS;
 use otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
+use schema::{EnvOption, OptionValue};
 use slimfaas_model::problem::Problem;
 use unused::{UNUSED, UnusedOptions};
 pub use values::{hosts, origins};
@@ -26,7 +30,7 @@ use crate::suggest;
 use crate::url_template::UrlTemplate;
 use crate::{ClusterSource, Config, CorsOrigins, fixed_functions};
 
-/// Contains a pod's namespace.
+/// The file in which Kubernetes provides a pod's namespace.
 const NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 /// Unknown names with these prefixes cause a warning. Compared in upper case.
@@ -41,15 +45,18 @@ fn all_options() -> impl Iterator<Item = &'static EnvOption> {
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Loaded {
+    /// Effective configuration, with defaults applied.
     pub config: Config,
     /// Names that are unknown, unused or given twice.
     pub warnings: Vec<Problem>,
 }
 
-/// Why there is no valid configuration; the caller exits with 64.
+/// The errors of an invalid configuration. The caller exits with status 64.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
+    /// Invalid values that prevent startup.
     pub problems: Vec<Problem>,
+    /// Names that are unknown, unused or given twice.
     pub warnings: Vec<Problem>,
 }
 
@@ -65,17 +72,25 @@ impl fmt::Display for Invalid {
     }
 }
 
-/// The configuration from this process's environment, which only this file reads.
+/// Loads the configuration from this process's environment.
+///
+/// # Errors
+///
+/// Reports all invalid options at once.
 pub fn from_process() -> Result<Loaded, Invalid> {
     from_variables(BTreeMap::new())
 }
 
-/// The configuration for the local mode, whichever orchestrator the variables specify.
+/// Loads the configuration for local mode, overriding the orchestrator in the environment.
+///
+/// # Errors
+///
+/// Reports all invalid options at once.
 pub fn from_process_for_local() -> Result<Loaded, Invalid> {
     from_variables(BTreeMap::from([(options::ORCHESTRATOR.to_owned(), "Local".to_owned())]))
 }
 
-/// `given` takes precedence over the process's variables.
+/// Loads the configuration; `given` takes precedence over the process's variables.
 fn from_variables(given: BTreeMap<String, String>) -> Result<Loaded, Invalid> {
     let (mut vars, not_utf8) = decode(std::env::vars_os());
     vars.extend(given);
@@ -83,7 +98,7 @@ fn from_variables(given: BTreeMap<String, String>) -> Result<Loaded, Invalid> {
     load_onto(ConfigDraft::default(), vars, not_utf8)
 }
 
-/// The variables that a manifest may refer to; those that are not UTF-8 are omitted.
+/// Returns the variables that a manifest may refer to; those that are not UTF-8 are omitted.
 pub fn process_variables() -> BTreeMap<String, String> {
     decode(std::env::vars_os()).0
 }
@@ -97,7 +112,7 @@ fn add_pod_namespace(vars: &mut BTreeMap<String, String>, pod_namespace: Option<
     }
 }
 
-/// The variables as text. A value that is not UTF-8 is a problem if its name is an option.
+/// Returns the variables as text. A value that is not UTF-8 is a problem if its name is an option.
 fn decode(vars: impl IntoIterator<Item = (OsString, OsString)>) -> (BTreeMap<String, String>, Vec<Problem>) {
     let mut texts = BTreeMap::new();
     let mut problems = Vec::new();
@@ -116,7 +131,11 @@ fn decode(vars: impl IntoIterator<Item = (OsString, OsString)>) -> (BTreeMap<Str
     (texts, problems)
 }
 
-/// The configuration from `vars`. An empty value counts as absent.
+/// Loads the configuration from `vars`. An empty value counts as absent.
+///
+/// # Errors
+///
+/// Reports all invalid options at once.
 pub fn load(vars: impl IntoIterator<Item = (String, String)>) -> Result<Loaded, Invalid> {
     load_onto(ConfigDraft::default(), vars, Vec::new())
 }
@@ -179,7 +198,7 @@ fn given<'v>(option: &EnvOption, vars: &'v BTreeMap<String, String>) -> Vec<Give
     all
 }
 
-/// `Name__0`, `Name__1`, … as one comma-separated text.
+/// Joins `Name__0`, `Name__1`, … into one comma-separated value.
 fn numbered<'v>(known: &str, vars: &'v BTreeMap<String, String>) -> Option<Given<'v>> {
     let mut items: Vec<(u32, &str, &str)> = Vec::new();
     for (name, text) in vars {
@@ -208,7 +227,8 @@ fn is_hierarchical(name: &str) -> bool {
 /// The mount path of the volume in the manifests.
 const KUBERNETES_STORE: &str = "/var/lib/slimfaas";
 
-/// Cluster nodes stop routing to a terminating pod within a second or two; load balancers may take longer.
+/// Default drain delay on Kubernetes. Cluster nodes stop routing to a terminating pod within a second or two; load
+/// balancers may take longer.
 const KUBERNETES_DRAIN_DELAY: Duration = Duration::from_secs(5);
 
 /// The orchestrator and the fixed list determine the cluster. The list is validated here, so that the start cannot fail
@@ -264,7 +284,7 @@ fn check_nodes(config: &Config, problems: &mut Vec<Problem>, warnings: &mut Vec<
     }
 }
 
-/// The warning about a variable that no option uses, if it looks like one.
+/// Returns the warning about a variable that no option uses, if it looks like one.
 fn warn_about((name, text): (&String, &String)) -> Option<Problem> {
     if let Some(unused) = UNUSED.iter().find(|unused| unused.names().any(|known| is_same(known, name))) {
         return Some(Problem::new(name, format!("this option has no effect: {}", unused.why)));
@@ -297,7 +317,7 @@ fn is_service_variable(name: &str, text: &str) -> bool {
     })
 }
 
-/// The text of `docs/configuration.md`.
+/// Returns the text of `docs/configuration.md`.
 pub fn reference() -> String {
     let mut out = include_str!("env/head.md").to_owned();
     for EnvOption { names, default, doc, value } in all_options() {

@@ -1,4 +1,4 @@
-//! `SLIMFAAS_SUBSCRIBE_EVENTS`: addresses outside the cluster that get events, as `event=>url1;url2,event2=>url3`.
+//! `SLIMFAAS_SUBSCRIBE_EVENTS`: external event subscribers, as `event=>url1;url2,event2=>url3`. Pure.
 
 use serde::Serialize;
 use slimfaas_model::address::Address;
@@ -12,34 +12,37 @@ const TARGETS_MAX: usize = 256;
 const PRIVATE: &str = "private:";
 const PUBLIC: &str = "public:";
 
-/// An address that gets one event.
+/// An external subscriber to one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct EventTarget {
+    /// Name of the event.
     pub event: String,
+    /// Callers that may publish the event to this target.
     #[serde(skip)]
     pub visibility: Visibility,
+    /// Address to deliver the event to.
     pub address: Address,
-    /// Prepended to an event's path. Not logged: the path of a webhook may be secret.
+    /// Prefix of the event's path. It is not logged, since the path of a webhook may be secret.
     #[serde(skip)]
     pub base_path: Option<std::sync::Arc<str>>,
 }
 
-/// Events without the prefix `Private:` may be published by every client of the gateway.
+/// Parses the targets. Events without the prefix `Private:` may be published by every client of the gateway.
 pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, String> {
     let mut targets: Vec<EventTarget> = Vec::new();
     for entry in entries(text) {
-        let unlike = |why: &str| format!("allowed: event=>url;url, separated by commas; {why} in {entry:?}");
-        let (event, urls) = entry.split_once("=>").ok_or_else(|| unlike("there is no =>"))?;
+        let invalid = |why: &str| format!("allowed: event=>url;url, separated by commas; {why} in {entry:?}");
+        let (event, urls) = entry.split_once("=>").ok_or_else(|| invalid("there is no =>"))?;
         let (visibility, event) = split_visibility(event.trim());
         if event.is_empty() {
-            return Err(unlike("there is no event"));
+            return Err(invalid("there is no event"));
         }
         let mut urls = urls.split(';').map(str::trim).filter(|url| !url.is_empty()).peekable();
         if urls.peek().is_none() {
-            return Err(unlike("there is no URL"));
+            return Err(invalid("there is no URL"));
         }
         for url in urls {
-            let target = target(event, visibility, url).map_err(|why| unlike(&why))?;
+            let target = target(event, visibility, url).map_err(|why| invalid(&why))?;
             if !targets.contains(&target) {
                 targets.push(target);
             }

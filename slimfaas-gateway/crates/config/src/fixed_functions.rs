@@ -1,4 +1,4 @@
-//! `MOCK_KUBERNETES_FUNCTIONS`: a fixed list of functions that already run.
+//! `MOCK_KUBERNETES_FUNCTIONS`: a fixed list of functions that already run. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,19 +14,25 @@ use crate::url_template::{UrlError, UrlTarget, UrlTemplate, UrlValues};
 /// The name of the variable.
 pub(crate) const KEY: &str = "MOCK_KUBERNETES_FUNCTIONS";
 
+/// The parsed list of functions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedFunctions {
+    /// Functions in the order of the document.
     pub functions: Vec<FixedFunction>,
     /// Ignored fields of the document.
     pub warnings: Vec<Problem>,
 }
 
+/// A function that runs at a fixed address and is not scaled.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedFunction {
+    /// Name under which the function is routed.
     pub name: String,
+    /// Configuration, fixed at one replica.
     pub spec: FunctionSpec,
     /// Invalid annotations and ignored fields.
     pub problems: Vec<Problem>,
+    /// Address and base path of the function.
     pub target: UrlTarget,
 }
 
@@ -47,7 +53,7 @@ const DOCUMENT_FIELDS: [&str; 2] = ["Functions", "Slimfaas"];
 #[serde(rename_all = "PascalCase")]
 struct FixedEntry {
     name: String,
-    /// As the annotation `SlimFaas/NumberParallelRequest`.
+    /// Shorthand for the annotation `SlimFaas/NumberParallelRequest`.
     number_parallel_request: Option<Value>,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
@@ -59,10 +65,14 @@ struct FixedEntry {
 
 const ENTRY_FIELDS: [&str; 4] = ["Name", "NumberParallelRequest", "Annotations", "Url"];
 
-/// These have no effect on a fixed list.
+/// Annotations that have no effect on a fixed list.
 const SCALING: [&str; 4] = ["SlimFaas/ReplicasMin", "SlimFaas/ReplicasAtStart", "SlimFaas/Schedule", "SlimFaas/Scale"];
 
-/// Parses the list. Functions without a `Url` use `base_url`. Errors are invalid JSON, names and addresses.
+/// Parses the list. Functions without a `Url` use `base_url`.
+///
+/// # Errors
+///
+/// Reports malformed JSON, or all invalid addresses and invalid or duplicate names.
 pub fn parse(text: &str, base_url: &UrlTemplate, namespace: &str) -> Result<FixedFunctions, Vec<Problem>> {
     let document: FunctionsDocument = serde_json::from_str(text)
         .map_err(|error| vec![Problem::new(KEY, format!("it must look like {EXAMPLE}: {error}"))])?;
@@ -118,7 +128,7 @@ impl FixedEntry {
     }
 }
 
-/// Names that fit one segment of a route.
+/// Returns whether the name fits one segment of a route.
 fn is_name(name: &str) -> bool {
     matches!(name.len(), 1..=253)
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -135,7 +145,7 @@ fn unknown_fields(key: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) 
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_model::spec::ParallelLimits;
+    use slimfaas_model::spec::ConcurrencyLimits;
 
     use super::*;
 
@@ -147,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_example() {
+    fn parses_a_typical_example() {
         let text =
             r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
         let list = list(text, BASE).expect("valid");
@@ -157,8 +167,8 @@ mod tests {
         assert_eq!(function.problems, []);
         assert_eq!(function.target.address.to_string(), "fibonacci.demo:5000");
         assert_eq!(function.target.base_path.as_deref(), Some("/base"));
-        let parallel = ParallelLimits { per_function: Some(1), per_pod: None };
-        assert_eq!(function.spec, FunctionSpec { replicas_min: 1, parallel, ..FunctionSpec::default() });
+        let concurrency = ConcurrencyLimits { per_function: Some(1), per_pod: None };
+        assert_eq!(function.spec, FunctionSpec { replicas_min: 1, concurrency, ..FunctionSpec::default() });
     }
 
     #[test]
@@ -187,7 +197,7 @@ mod tests {
                 "SlimFaas/Scale: ignored: a fixed list of functions is not scaled",
             ]
         );
-        assert_eq!(b.spec.parallel, ParallelLimits::default());
+        assert_eq!(b.spec.concurrency, ConcurrencyLimits::default());
         assert_eq!(b.problems.len(), 1);
     }
 

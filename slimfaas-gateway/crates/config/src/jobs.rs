@@ -1,4 +1,4 @@
-//! Parses `SLIMFAAS_JOBS_CONFIGURATION`, in the current format and that of the first versions, and annotations of jobs.
+//! Parses `SLIMFAAS_JOBS_CONFIGURATION`, in the current and the legacy format, and the annotations of jobs. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,21 +23,23 @@ pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
 pub const JOB: &str = "SlimFaas/Job";
 const WHITELIST: &str = "SlimFaas/JobImagesWhitelist";
 const VISIBILITY: &str = "SlimFaas/DefaultVisibility";
-const PARALLEL: &str = "SlimFaas/NumberParallelJob";
+const CONCURRENCY: &str = "SlimFaas/NumberParallelJob";
+/// The annotation that lists the workloads that must be ready before a run starts.
 pub const DEPENDS_ON: &str = "SlimFaas/DependsOn";
 const SCHEDULES: &str = "SlimFaas/Schedules";
 
-/// Concurrent runs of one job.
-const PARALLEL_MAX: u32 = 10_000;
+/// Upper bound on the concurrency limit of a job.
+const CONCURRENCY_MAX: u32 = 10_000;
 
-/// A week.
+/// Maximum retention of a finished run, in seconds: one week.
 const TTL_SECONDS_MAX: u32 = 7 * 24 * 3600;
 
+/// The jobs defined by `SLIMFAAS_JOBS_CONFIGURATION`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JobsConfiguration {
-    /// By name, in lower case.
+    /// Job definitions by lower-case name.
     pub jobs: BTreeMap<String, Arc<JobSpec>>,
-    /// The definition of jobs without one; `None`: they do not exist.
+    /// Definition used for all other job names; `None` disables dynamic jobs.
     pub dynamic: Option<Arc<JobSpec>>,
 }
 
@@ -95,14 +97,18 @@ const ENTRY_FIELDS: [&str; 12] = [
 
 const EXAMPLE: &str = r#"{"Configurations":{"report":{"Image":"example/report:1","Visibility":"Private"}}}"#;
 
-/// Returns the configuration and the ignored fields, or the first error.
+/// Parses the configuration, and returns it with warnings about ignored fields.
+///
+/// # Errors
+///
+/// Describes the first syntax error, invalid job name, invalid value or invalid schedule.
 pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), String> {
     let document: JobsDocument =
         serde_json::from_str(text).map_err(|error| format!("it must look like {EXAMPLE}: {error}"))?;
     let mut warnings = unknown_fields("", &document.unknown, &DOCUMENT_FIELDS);
     let mut base = JobSpec::default();
-    if let Some(parallel) = document.default_number_parallel_request {
-        base.parallel = parallel_of("DefaultNumberParallelRequest", parallel)?;
+    if let Some(concurrency) = document.default_number_parallel_request {
+        base.concurrency = checked_concurrency("DefaultNumberParallelRequest", concurrency)?;
     }
     if let Some(text) = &document.default_visibility {
         base.visibility = visibility("DefaultVisibility", text)?;
@@ -142,9 +148,9 @@ impl ConfiguredJob {
     fn over(self, name: &str, base: &JobSpec, warnings: &mut Vec<Problem>) -> Result<JobSpec, String> {
         warnings.extend(unknown_fields(name, &self.unknown, &ENTRY_FIELDS));
         let field = |what: &str| format!("{name}.{what}");
-        let parallel = match self.number_parallel_job.or(self.number_parallel_request) {
-            Some(parallel) => parallel_of(&field("NumberParallelJob"), parallel)?,
-            None => base.parallel,
+        let concurrency = match self.number_parallel_job.or(self.number_parallel_request) {
+            Some(concurrency) => checked_concurrency(&field("NumberParallelJob"), concurrency)?,
+            None => base.concurrency,
         };
         let ttl_seconds = self.ttl_seconds_after_finished.unwrap_or(base.ttl_seconds);
         if ttl_seconds > TTL_SECONDS_MAX {
@@ -173,7 +179,7 @@ impl ConfiguredJob {
                 Some(text) => visibility(&field("Visibility"), &text)?,
                 None => base.visibility,
             },
-            parallel,
+            concurrency,
             ttl_seconds,
             restart_policy: self.restart_policy.unwrap_or(base.restart_policy),
             schedules: Vec::new(),
@@ -181,7 +187,7 @@ impl ConfiguredJob {
     }
 }
 
-/// The valid names of variables. Others are reported, since they may be meant as patterns.
+/// Keeps the valid variable names. Others are reported, since they may be meant as patterns.
 fn variables(names: Vec<String>, mut report: impl FnMut(String)) -> Vec<String> {
     let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let is_variable = |name: &String| {
@@ -194,7 +200,7 @@ fn variables(names: Vec<String>, mut report: impl FnMut(String)) -> Vec<String> 
     names.into_iter().map(|name| name.trim().to_owned()).filter(is_variable).collect()
 }
 
-/// Whether this is a valid job name, in lower case.
+/// Returns whether this is a valid job name, in lower case.
 pub fn is_name(name: &str) -> bool {
     let letters = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'_' | b'-');
     (3..=30).contains(&name.len()) && name.bytes().all(letters)
@@ -212,11 +218,11 @@ fn visibility_of(text: &str) -> Option<Visibility> {
     all.into_iter().find(|visibility| visibility.as_str().eq_ignore_ascii_case(text.trim()))
 }
 
-fn parallel_of(key: &str, parallel: u32) -> Result<u32, String> {
-    if (1..=PARALLEL_MAX).contains(&parallel) {
-        Ok(parallel)
+fn checked_concurrency(key: &str, concurrency: u32) -> Result<u32, String> {
+    if (1..=CONCURRENCY_MAX).contains(&concurrency) {
+        Ok(concurrency)
     } else {
-        Err(format!("{key}: found {parallel}; allowed: 1 to {PARALLEL_MAX}"))
+        Err(format!("{key}: found {concurrency}; allowed: 1 to {CONCURRENCY_MAX}"))
     }
 }
 
@@ -224,7 +230,7 @@ fn check_cron(request: &ScheduleRequest) -> Result<(), String> {
     Cron::parse(&request.schedule, request.time_zone.as_deref()).map(drop).map_err(|error| error.to_string())
 }
 
-/// A schedule of a job's definition. Its id is derived from its content, so it does not change at a restart.
+/// Returns a schedule of a job's definition. Its id is derived from its content, so it does not change at a restart.
 pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
     let text = serde_json::to_string(&request).expect("our own types have string keys and finite numbers");
     // FNV-1a with 128 bits. Collisions could only affect schedules of the same owner.
@@ -239,16 +245,16 @@ pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
     ConfiguredSchedule { id, request }
 }
 
-fn unknown_fields(place: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {
-    let dot = if place.is_empty() { "" } else { "." };
+fn unknown_fields(path: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {
+    let dot = if path.is_empty() { "" } else { "." };
     let problem = |name: &String| {
         let hint = suggest::did_you_mean(name, known.iter().copied());
-        Problem::new(KEY, format!("{place}{dot}{name}: unknown field, ignored{hint}"))
+        Problem::new(KEY, format!("{path}{dot}{name}: unknown field, ignored{hint}"))
     };
     unknown.keys().map(problem).collect()
 }
 
-/// Whether the object with these annotations is a job.
+/// Returns whether the object with these annotations is a job.
 pub fn is_job(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(JOB).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
@@ -269,14 +275,14 @@ pub fn annotate(name: &str, spec: &mut JobSpec, annotations: &BTreeMap<String, S
             None => problems.push(bad(VISIBILITY, text, "Public or Private", spec.visibility.as_str())),
         }
     }
-    if let Some(text) = annotations.get(PARALLEL) {
-        match text.trim().parse().ok().filter(|number| (1..=PARALLEL_MAX).contains(number)) {
-            Some(number) => spec.parallel = number,
+    if let Some(text) = annotations.get(CONCURRENCY) {
+        match text.trim().parse().ok().filter(|number| (1..=CONCURRENCY_MAX).contains(number)) {
+            Some(number) => spec.concurrency = number,
             None => problems.push(bad(
-                PARALLEL,
+                CONCURRENCY,
                 text,
-                &format!("a whole number from 1 to {PARALLEL_MAX}"),
-                &spec.parallel.to_string(),
+                &format!("a whole number from 1 to {CONCURRENCY_MAX}"),
+                &spec.concurrency.to_string(),
             )),
         }
     }
@@ -335,7 +341,7 @@ mod tests {
             "Schedules": {"fibonacci": [{"Schedule": "0 0 * * *", "Args": ["42"], "TimeZone": "Europe/Paris"}]}}"#;
         let (configuration, warnings) = parse(text).unwrap();
         let job = &configuration.jobs["fibonacci"];
-        assert_eq!((job.image.as_str(), job.parallel, job.backoff_limit, job.ttl_seconds), ("fib:1", 3, 2, 5));
+        assert_eq!((job.image.as_str(), job.concurrency, job.backoff_limit, job.ttl_seconds), ("fib:1", 3, 2, 5));
         assert_eq!((job.visibility, job.restart_policy), (Visibility::Public, RestartPolicy::OnFailure));
         assert_eq!(job.resources.requests["cpu"], "400m");
         assert_eq!(job.environments_whitelist, ["MONTH"]);
@@ -349,19 +355,19 @@ mod tests {
     }
 
     #[test]
-    fn parses_the_format_of_the_first_versions() {
+    fn parses_the_legacy_format() {
         let text = r#"{"DefaultNumberParallelRequest": 2, "DefaultVisibility": "Private", "AllowDynamicJob": true,
             "Jobs": {"daisy": {"NumberParallelRequest": 1, "Visibility": "Public"}}}"#;
         let (configuration, warnings) = parse(text).unwrap();
         assert_eq!(warnings, []);
         let daisy = &configuration.jobs["daisy"];
-        assert_eq!((daisy.parallel, daisy.visibility), (1, Visibility::Public));
+        assert_eq!((daisy.concurrency, daisy.visibility), (1, Visibility::Public));
         let dynamic = configuration.dynamic.unwrap();
-        assert_eq!((dynamic.parallel, dynamic.visibility), (2, Visibility::Private));
+        assert_eq!((dynamic.concurrency, dynamic.visibility), (2, Visibility::Private));
     }
 
     #[test]
-    fn reports_what_is_invalid() {
+    fn reports_invalid_fields() {
         let check = |text: &str, part: &str| {
             let error = parse(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
@@ -387,14 +393,14 @@ mod tests {
             (WHITELIST, "a:*, b"),
             (ENVIRONMENTS_WHITELIST, "MONTH, app.year"),
             (VISIBILITY, "Public"),
-            (PARALLEL, "4"),
+            (CONCURRENCY, "4"),
             (DEPENDS_ON, r#"["mysql"]"#),
             (SCHEDULES, r#"[{"Schedule": "* * * * *"}, 5]"#),
         ]);
         assert!(is_job(&good) && !is_job(&annotations(&[(JOB, "no")])));
         let problems = annotate("job", &mut spec, &good);
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert_eq!((spec.parallel, spec.visibility, spec.schedules.len()), (4, Visibility::Public, 1));
+        assert_eq!((spec.concurrency, spec.visibility, spec.schedules.len()), (4, Visibility::Public, 1));
         assert_eq!(
             (spec.images_whitelist.as_slice(), spec.depends_on.as_slice()),
             (&["a:*".to_owned(), "b".to_owned()][..], &["mysql".to_owned()][..])
@@ -405,7 +411,7 @@ mod tests {
         assert_eq!(listed.environments_whitelist, ["MONTH"]);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].message.starts_with("found \"REPORT_*\"; allowed: whole names"), "{problems:?}");
-        let wrong = annotations(&[(VISIBILITY, "x"), (PARALLEL, "0"), (DEPENDS_ON, "[1]"), (SCHEDULES, "{}")]);
+        let wrong = annotations(&[(VISIBILITY, "x"), (CONCURRENCY, "0"), (DEPENDS_ON, "[1]"), (SCHEDULES, "{}")]);
         let mut kept = spec.clone();
         assert_eq!(annotate("job", &mut kept, &wrong).len(), 4);
         assert_eq!(kept, spec);

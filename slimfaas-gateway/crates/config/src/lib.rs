@@ -1,5 +1,10 @@
-//! The operator's configuration as plain values. `config::env` reads it.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//! Parses and validates the configuration of the gateway, its functions and its jobs.
+//!
+//! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`] parses the settings of
+//! functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and [`url_template`] cover individual options.
+//!
+//! The tables in `env` and `annotations` also generate `docs/configuration.md` and `docs/annotations.md`.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod annotations;
 pub mod env;
@@ -21,7 +26,7 @@ use slimfaas_model::network::IpNetwork;
 pub use crate::event_targets::EventTarget;
 
 /// The effective configuration of one gateway process. It is logged, so it has no secrets. `Default` is empty:
-/// `config::env` has the defaults of the options.
+/// [`env::load`] applies the defaults of the options.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Config {
     /// The gateway's own namespace, whose functions are called by their plain names.
@@ -30,14 +35,17 @@ pub struct Config {
     pub other_namespaces: Vec<String>,
     /// This gateway's name among its peers.
     pub pod_name: String,
+    /// Orchestrator that runs the functions.
     pub cluster: ClusterSource,
+    /// Address and ports for client traffic.
     pub listen: Listen,
     /// Threads of the traffic plane, each with its own listeners and connection pools.
     pub traffic_threads: usize,
-    /// Plain calls are served by `proxy/direct.rs`.
-    pub direct_calls: bool,
-    /// Their `X-Forwarded-For` names the client that a request is accounted to.
+    /// Enables the HTTP/1.1 fast path (`SlimFaas__DirectCalls`).
+    pub fast_path: bool,
+    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Origins that may make cross-origin requests.
     pub cors: CorsOrigins,
     /// Further host names of the gateway; `.example.com` includes all subdomains.
     pub allowed_hosts: Vec<String>,
@@ -45,38 +53,47 @@ pub struct Config {
     pub base_function_url: String,
     /// Functions that were never called count as called at start.
     pub awake_when_never_called: bool,
-    /// Interval in which the metrics of triggers are read.
+    /// Default scrape interval for the metrics of scaling triggers.
     pub scrape_interval: Duration,
-    /// Where asynchronous requests are stored; `None`: they are not supported.
+    /// Data directory of the store; `None` disables asynchronous calls.
     pub store_directory: Option<PathBuf>,
+    /// Limits on queued requests.
     pub queue: QueueLimits,
+    /// Limits on published events.
     pub events: EventLimits,
     /// Addresses outside the cluster that get events.
     pub event_targets: Vec<EventTarget>,
+    /// Limits on job runs and schedules.
     pub jobs: JobLimits,
-    /// Not logged: environment variables of jobs may be secret.
+    /// Job definitions. They are not logged, since their environment variables may be secret.
     #[serde(skip)]
     pub jobs_configuration: jobs::JobsConfiguration,
     /// Requests with the token in this file may see and change every queue.
     pub admin_token_file: Option<PathBuf>,
     /// Requests with the token in this file may see the status of all functions.
     pub viewer_token_file: Option<PathBuf>,
+    /// Settings of the dashboard and the status stream.
     pub dashboard: DashboardOptions,
+    /// Limits and timeouts of HTTP traffic.
     pub limits: Limits,
+    /// Filter and format of the gateway's log.
     pub log: Log,
-    pub peer: PeerPort,
+    /// Settings for traffic between gateways.
+    pub peer: PeerConfig,
     /// The salt of workload identities. Without it the gateway does not ask the kernel for callers.
     pub identity_salt_file: Option<PathBuf>,
+    /// Settings for OTLP export.
     pub otlp: otlp::Otlp,
-    /// How long connections are accepted after SIGTERM, until load balancers have removed this process.
+    /// Time for which connections are still accepted after SIGTERM, while load balancers remove this process.
     pub drain_delay: Duration,
-    /// How long running requests may take after that before they are aborted.
+    /// Time after the drain delay until in-flight requests are aborted.
     pub drain_timeout: Duration,
 }
 
-/// Which implementation of `cluster::Cluster` runs.
+/// The orchestrator that runs the functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum ClusterSource {
+    /// Workloads discovered through the Kubernetes API.
     #[default]
     Kubernetes,
     /// Child processes, from a manifest on the command line.
@@ -85,11 +102,12 @@ pub enum ClusterSource {
     Fixed(String),
 }
 
+/// The listen addresses for client traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Listen {
-    /// `::` accepts IPv4 too.
+    /// Address to bind; `::` accepts IPv4 too.
     pub address: IpAddr,
-    /// All serve the same routes. Never empty. 0 is any free port.
+    /// Ports to bind, at least one. All serve the same routes, and 0 selects a free port.
     pub ports: Vec<u16>,
 }
 
@@ -100,15 +118,18 @@ impl Default for Listen {
 }
 
 impl Listen {
+    /// Yields one socket address per port.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.ports.iter().map(|port| SocketAddr::new(self.address, *port))
     }
 }
 
-/// The port for traffic between gateways.
+/// The settings for traffic between gateways.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct PeerPort {
+pub struct PeerConfig {
+    /// TCP port, the same on all gateways.
     pub port: u16,
+    /// File with the shared keys that authenticate peers.
     pub key_file: Option<PathBuf>,
     /// All gateways, if there is no cluster to discover them.
     pub nodes: Vec<PeerNode>,
@@ -117,64 +138,70 @@ pub struct PeerPort {
 /// A gateway in the option `SlimFaas__Peer__Nodes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PeerNode {
+    /// The gateway's `SlimFaas__Hostname`.
     pub name: String,
-    /// Of its peer port.
+    /// Address of the gateway's peer port.
     pub address: Address,
 }
 
-/// The pages for people, and the status stream that feeds them.
+/// The settings of the dashboard and of the status stream that feeds it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DashboardOptions {
+    /// The dashboard is served.
     pub is_enabled: bool,
-    /// `None`: the default one, or any other if that is in use.
+    /// Dashboard port; `None` uses the default, or a free port if that is in use.
     pub port: Option<u16>,
+    /// Authentication required on the dashboard port.
     pub access: DashboardAccess,
-    /// Concurrent readers of the status stream.
+    /// Maximum concurrent readers of the status stream.
     pub viewers: usize,
-    /// Between two messages of the status stream.
+    /// Interval between messages of the status stream.
     pub interval: Duration,
 }
 
-/// What the dashboard's port requires.
+/// The authentication mode of the dashboard port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum DashboardAccess {
-    /// A viewer's or an administrator's token.
+    /// Requires a viewer or administrator token.
     #[default]
     Token,
-    /// Nothing: a proxy in front of it authenticates people.
+    /// Requires no token, because a reverse proxy authenticates users.
     Everyone,
 }
 
+/// The origins that may make cross-origin requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum CorsOrigins {
+    /// Allows every origin (`*`).
     #[default]
     Any,
-    /// Exactly these, as browsers send them (`https://app.example.com`).
+    /// Allows exactly these origins, as browsers send them (`https://app.example.com`).
     Listed(Vec<String>),
 }
 
-/// Limits of the traffic plane. The reasons of the defaults are in `config::env`.
+/// Limits and timeouts of HTTP traffic. `docs/configuration.md` explains the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Client connections of all cores, plus requests beyond the first on each HTTP/2 connection. The effective limit
     /// may be lower.
     pub connections: usize,
-    /// From the first byte of a request, or from accept, to the end of its headers.
+    /// Maximum time from the first byte of a request, or from accept, to the end of its headers.
     pub headers_timeout: Duration,
-    /// Between two requests of one connection.
+    /// Maximum idle time between two requests on a connection.
     pub keep_alive_timeout: Duration,
-    /// All headers of one request together.
+    /// Maximum total size of a request's headers, in bytes.
     pub header_bytes: usize,
-    /// A request's body.
+    /// Maximum size of a request body, in bytes.
     pub body_bytes: u64,
     /// Minimum average rate at which clients send a body, after `body_rate_grace`.
     pub body_bytes_per_second: u64,
+    /// Grace period before the minimum body rate applies.
     pub body_rate_grace: Duration,
-    /// All buffered bodies together.
+    /// Memory budget for all buffered bodies, in bytes.
     pub buffered_bytes: u64,
     /// Minimum rate at which clients read a response.
     pub response_bytes_per_second: u64,
-    /// How long a client may be slower.
+    /// Grace period in which a client may read below the minimum rate.
     pub response_rate_grace: Duration,
     /// Concurrent streams of an HTTP/2 connection.
     pub h2_streams: u32,
@@ -182,29 +209,30 @@ pub struct Limits {
     pub waiting_per_function: u32,
     /// The longest wait for a slot.
     pub slot_timeout: Duration,
+    /// Timeout for connecting to a pod.
     pub connect_timeout: Duration,
     /// Idle connections per endpoint and core.
     pub idle_upstream: usize,
-    /// Shorter than in servers, which could otherwise close a connection while a request is sent.
+    /// Lifetime of an idle upstream connection. It should be shorter than the server's keep-alive timeout.
     pub idle_upstream_timeout: Duration,
 }
 
 /// Limits of queued requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QueueLimits {
-    /// Of one function. Its dead letters count in the bytes, and not in the number.
-    pub function_elements: u64,
-    /// `None`: depends on the size of the disk.
+    /// Maximum queued requests per function, excluding dead letters.
+    pub function_requests: u64,
+    /// Maximum bytes per function, including dead letters; `None` derives it from the disk size.
     pub function_bytes: Option<u64>,
-    /// Of all functions, dead letters included.
-    pub total_elements: u64,
-    /// `None`: depends on the size of the disk.
+    /// Maximum queued requests of all functions, including dead letters.
+    pub total_requests: u64,
+    /// Maximum bytes of all functions; `None` derives it from the disk size.
     pub total_bytes: Option<u64>,
-    /// Dead letters of one function; beyond it the oldest are deleted.
-    pub dead_elements: u64,
+    /// Maximum dead letters per function; the oldest are evicted first.
+    pub dead_letters: u64,
     /// Age at which dead letters are deleted; zero: never.
     pub dead_age: Duration,
-    /// One request's body.
+    /// Maximum size of a request body, in bytes.
     pub body_bytes: u64,
     /// Free bytes of the store's disk below which requests are rejected.
     pub disk_reserve: u64,
@@ -213,24 +241,24 @@ pub struct QueueLimits {
 /// Limits of events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct EventLimits {
-    /// Events that are being delivered.
+    /// Maximum number of events in delivery.
     pub at_once: usize,
     /// Concurrent deliveries to all targets together.
     pub deliveries: usize,
-    /// One event's body.
+    /// Maximum size of an event body, in bytes.
     pub body_bytes: u64,
     /// Bodies up to this size are kept in memory, larger ones in files.
     pub memory_bytes: usize,
-    /// All these files together; `None`: depends on the size of the disk.
+    /// Disk budget for event bodies, in bytes; `None` derives it from the disk size.
     pub file_bytes: Option<u64>,
-    /// The body of a structured CloudEvent, or of a batch of them.
+    /// Maximum size of a structured CloudEvent or of a batch, in bytes.
     pub structured_bytes: u64,
 }
 
 /// Limits of jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JobLimits {
-    /// A body of `POST /job/…` or `/job-schedules/…`.
+    /// Maximum body size of `POST /job/…` and `/job-schedules/…`, in bytes.
     pub request_bytes: u64,
     /// Runs of one job that wait for a slot.
     pub waiting_per_job: u32,
@@ -242,20 +270,24 @@ pub struct JobLimits {
     pub schedules: u32,
 }
 
+/// The settings of the gateway's own log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Log {
-    /// In the syntax of `RUST_LOG`: `info`, `slimfaas_store=debug`.
+    /// Filter in the syntax of `RUST_LOG`: `info`, `slimfaas_store=debug`.
     pub filter: String,
+    /// Output format of log lines.
     pub format: LogFormat,
     /// `NO_COLOR` is set (no-color.org).
     pub no_color: bool,
 }
 
+/// The output format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum LogFormat {
-    /// For people; colored on a terminal.
+    /// Human-readable text, colored on a terminal.
     #[default]
     Text,
+    /// One JSON object per line.
     Json,
 }
 

@@ -1,4 +1,4 @@
-//! Export of traces, metrics and logs over OTLP. `config::env::otlp` reads the options.
+//! Settings for exporting traces, metrics and logs over OTLP. Pure.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,53 +6,67 @@ use std::time::Duration;
 use http::Uri;
 use serde::Serialize;
 
-/// Signals without a target are not exported.
+/// The OTLP export settings. Signals without a target are not exported.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Otlp {
+    /// Destination of traces.
     pub traces: Option<OtlpTarget>,
+    /// Destination of metrics.
     pub metrics: Option<OtlpTarget>,
+    /// Destination of logs.
     pub logs: Option<OtlpTarget>,
     /// `service.name` of the resource.
     pub service_name: String,
     /// Further attributes of the resource, which take precedence over the gateway's own.
     pub resource: Vec<(String, String)>,
+    /// Interval between metric exports.
     pub metric_interval: Duration,
+    /// Sampling policy for traces.
     pub sampler: TraceSampler,
     /// Prefixes of paths whose requests have no trace, in lower case.
     pub excluded_paths: Vec<String>,
 }
 
-/// Where one signal is sent.
+/// The destination of one signal.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct OtlpTarget {
-    /// With the signal's path, except for gRPC.
+    /// Collector URL. It includes the signal's path, except for gRPC.
     #[serde(serialize_with = "as_text")]
     pub url: Uri,
+    /// Transport that the collector accepts.
     pub protocol: OtlpProtocol,
-    /// Not logged: they may contain tokens.
+    /// Headers of each export. They are not logged, since they may contain tokens.
     #[serde(skip)]
     pub headers: Vec<(String, String)>,
-    /// Of one request.
+    /// Timeout of one export request.
     pub timeout: Duration,
-    /// Authorities to trust instead of the system's, in PEM format.
+    /// PEM file with CA certificates to trust instead of the system's.
     pub certificate: Option<PathBuf>,
 }
 
+/// An OTLP transport.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum OtlpProtocol {
+    /// OTLP/HTTP with binary protobuf payloads.
     #[default]
     HttpProtobuf,
+    /// OTLP/gRPC.
     Grpc,
 }
 
-/// Which traces are recorded.
+/// The sampling policy for traces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub enum TraceSampler {
-    /// As callers decided; without a decision, all up to a rate, and few beyond it.
+    /// Follows the caller's decision. Without one, samples all traces up to a rate limit and a few beyond it.
     #[default]
     Limited,
-    /// Of this share of traces. `follows_caller`: only those about which the caller has not decided.
-    Ratio { ratio: f64, follows_caller: bool },
+    /// Samples a fixed fraction of traces.
+    Ratio {
+        /// Fraction to sample, from 0 to 1.
+        ratio: f64,
+        /// The caller's sampling decision takes precedence (`parentbased_`).
+        follows_caller: bool,
+    },
 }
 
 fn as_text<S: serde::Serializer>(url: &Uri, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,9 +1,9 @@
-//! Suggestions for mistyped names.
+//! Suggestions for mistyped names. Pure.
 
-/// Longer words are not mistyped names.
+/// Maximum length of a word that gets a suggestion, in bytes.
 const WORD_MAX: usize = 100;
 
-/// The most similar of the `known` names, if any is similar enough. Not case sensitive.
+/// Returns the most similar of the `known` names, if any is similar enough. Not case sensitive.
 pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if word.len() > WORD_MAX {
         return None;
@@ -17,12 +17,12 @@ pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
         .map(|(_, name)| name)
 }
 
-/// `; did you mean X?`, or nothing.
+/// Returns `; did you mean X?`, or an empty string if no known name is similar.
 pub fn did_you_mean<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     nearest(word, known).map_or_else(String::new, |name| format!("; did you mean {name}?"))
 }
 
-/// One typo per four letters, at least one.
+/// Returns the allowed edit distance: one typo per four letters, from one to four.
 fn tolerance(name: &str) -> usize {
     (name.len() / 4).clamp(1, 4)
 }

@@ -1,4 +1,4 @@
-//! Templates for the addresses of functions: `http://{pod_ip}:{pod_port}/base`.
+//! Templates for the addresses of functions: `http://{pod_ip}:{pod_port}/base`. Pure.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -17,10 +17,15 @@ pub struct UrlTemplate {
 /// The values of the placeholders.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UrlValues<'a> {
+    /// Name of the function.
     pub function_name: &'a str,
+    /// Namespace of the function.
     pub namespace: &'a str,
+    /// Name of the function's Service, if there is one.
     pub service_name: Option<&'a str>,
+    /// Name of the pod, if the URL is for one.
     pub pod_name: Option<&'a str>,
+    /// IP address of the pod, once assigned.
     pub pod_ip: Option<IpAddr>,
     /// The ports that the pod declares, in order.
     pub pod_ports: &'a [u16],
@@ -29,29 +34,40 @@ pub struct UrlValues<'a> {
 /// The address to connect to, and the prefix of request paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlTarget {
+    /// Address to connect to.
     pub address: Address,
-    /// Starts with a slash and does not end with one; `None` is the root.
+    /// Prefix of request paths, with a leading and no trailing slash; `None` is the root.
     pub base_path: Option<Arc<str>>,
 }
 
+/// The reason why a URL template cannot be parsed or expanded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
+    /// The scheme is `https`, which is unsupported.
     #[error("https to functions is not supported: use http")]
     Https,
+    /// The scheme is missing or unknown.
     #[error("it must start with http://")]
     Scheme,
+    /// The URL contains credentials.
     #[error("a user name or password in it is not supported")]
     UserInfo,
+    /// A brace is unmatched.
     #[error("unmatched brace")]
     Brace,
+    /// The named placeholder is unknown.
     #[error("unknown placeholder {{{0}}}: use {PLACEHOLDERS}")]
     Placeholder(String),
+    /// The named placeholder has no value for this function or pod.
     #[error("{{{0}}} has no value here")]
     NoValue(String),
-    #[error("{0:?} is not a host name or an address (IPv6 addresses stand in brackets)")]
+    /// The host is neither a DNS name nor an IP address.
+    #[error("{0:?} is not a host name or an address (IPv6 addresses need brackets)")]
     Host(String),
+    /// The port is not a number from 1 to 65535.
     #[error("{0:?} is not a port from 1 to 65535")]
     Port(String),
+    /// The path is malformed, or has a query or a fragment.
     #[error("{0:?} is not a path (a query or a fragment cannot be part of it)")]
     Path(String),
 }
@@ -59,7 +75,7 @@ pub enum UrlError {
 pub(crate) const PLACEHOLDERS: &str =
     "{function_name}, {namespace}, {service_name}, {pod_name}, {pod_ip}, {pod_port} or {pod_port_N}";
 
-/// For validating a template.
+/// Sample values for validating a template.
 const SAMPLE: UrlValues<'_> = UrlValues {
     function_name: "f",
     namespace: "n",
@@ -70,6 +86,11 @@ const SAMPLE: UrlValues<'_> = UrlValues {
 };
 
 impl UrlTemplate {
+    /// Parses and validates a template.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the text is an `http` URL with known placeholders and without credentials, query or fragment.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").ok_or(UrlError::Scheme)?;
@@ -92,11 +113,11 @@ impl UrlTemplate {
         Ok(template)
     }
 
-    /// Whether each pod has its own address; otherwise all pods share one.
-    pub(crate) fn is_per_pod(&self) -> bool {
-        [&self.host, &self.path].into_iter().chain(&self.port).any(|part| part.contains("{pod_"))
-    }
-
+    /// Expands the template with `values`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a placeholder has no value, or if the resulting host, port or path is invalid.
     pub fn target(&self, values: &UrlValues<'_>) -> Result<UrlTarget, UrlError> {
         let host = filled(&self.host, values)?;
         let port = match &self.port {
@@ -120,7 +141,7 @@ impl UrlTemplate {
     }
 }
 
-/// Host (without brackets) and port.
+/// Splits an authority into host (without brackets) and port.
 fn split_authority(authority: &str) -> Result<(&str, Option<&str>), UrlError> {
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => {
@@ -260,16 +281,5 @@ mod tests {
     fn values_cannot_change_the_structure() {
         let values = UrlValues { function_name: "evil/x:1", ..VALUES };
         assert_eq!(target("http://{function_name}:80", &values), Err(UrlError::Host("evil/x:1".to_owned())));
-    }
-
-    #[test]
-    fn per_pod_templates() {
-        for (text, expected) in [
-            ("http://{pod_ip}:{pod_port}", true),
-            ("http://x/{pod_name}", true),
-            ("http://{function_name}:5000", false),
-        ] {
-            assert_eq!(UrlTemplate::parse(text).expect("valid").is_per_pod(), expected, "{text}");
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! Kafka's client: its properties, and what it reports.
+//! Configures the librdkafka client and logs its errors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
-use rdkafka::consumer::{BaseConsumer, ConsumerContext, Rebalance};
+use rdkafka::consumer::{BaseConsumer, ConsumerContext, Rebalance, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::clock::{self, Instant};
@@ -16,10 +16,12 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::options::{Binding, KafkaOptions};
 
-/// The same error is not logged again within this time.
-const REPEAT: Duration = Duration::from_secs(60);
+pub(crate) type KafkaConsumer = StreamConsumer<ConnectorContext>;
 
-/// Not reported: what follows from the error of each broker, and what lasts while a broker starts.
+/// Minimum interval between log lines for the same error.
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Errors that are not logged: they repeat the per-broker errors, or are transient while a broker starts.
 const EXPECTED: &[RDKafkaErrorCode] = &[
     RDKafkaErrorCode::AllBrokersDown,
     RDKafkaErrorCode::CoordinatorLoadInProgress,
@@ -31,11 +33,11 @@ const EXPECTED: &[RDKafkaErrorCode] = &[
 /// Properties that a file may override.
 const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "slimfaas-kafka"),
-    // Read ahead at most so much, over all partitions. The defaults are 64 MB and more.
+    // Limits prefetching over all partitions. The defaults are 64 MB and more.
     ("queued.max.messages.kbytes", "8192"),
     ("queued.min.messages", "5000"),
     ("fetch.max.bytes", "8388608"),
-    // A missing topic, or a right that was granted, is noticed within this time instead of five minutes.
+    // A missing topic or a granted ACL is noticed within this time instead of five minutes.
     ("topic.metadata.refresh.interval.ms", "10000"),
     ("reconnect.backoff.max.ms", "5000"),
     // The partitions of a process that was killed go to another after this time instead of 45 s.
@@ -44,17 +46,17 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("socket.keepalive.enable", "true"),
 ];
 
-/// How to connect for one binding.
+/// The Kafka client settings of one binding.
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ClientSettings {
     pub(crate) binding: Arc<Binding>,
     pub(crate) timeout: Duration,
     pub(crate) check_interval: Duration,
     properties: BTreeMap<String, String>,
-    reported: Arc<Reported>,
+    error_log: Arc<ErrorLog>,
 }
 
-impl Settings {
+impl ClientSettings {
     pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>) -> Self {
         let start = if binding.starts_at_end { "latest" } else { "earliest" };
         let own = [
@@ -70,28 +72,28 @@ impl Settings {
         let mut properties: BTreeMap<String, String> = DEFAULTS.iter().map(text).collect();
         properties.extend(options.properties.clone());
         properties.extend(own.iter().map(text));
-        let reported = Arc::new(Reported { binding: Arc::clone(binding), errors: Mutex::default() });
+        let error_log = Arc::new(ErrorLog { binding: Arc::clone(binding), errors: Mutex::default() });
         let (timeout, check_interval) = (options.kafka_timeout, options.check_interval);
-        Self { binding: Arc::clone(binding), timeout, check_interval, properties, reported }
+        Self { binding: Arc::clone(binding), timeout, check_interval, properties, error_log }
     }
 
-    /// A consumer that reports the partitions which it loses to `revoked`.
+    /// Creates a consumer that sends the numbers of revoked partitions to `revoked`.
     pub(crate) fn connect<C: FromClientConfigAndContext<ConnectorContext>>(
         &self,
         revoked: Option<UnboundedSender<Vec<i32>>>,
     ) -> io::Result<C> {
         let config: ClientConfig = self.properties.clone().into_iter().collect();
-        let context = ConnectorContext { reported: Arc::clone(&self.reported), revoked };
+        let context = ConnectorContext { error_log: Arc::clone(&self.error_log), revoked };
         config.create_with_context(context).map_err(io::Error::other)
     }
 
     pub(crate) fn report(&self, error: &KafkaError, reason: &str) {
-        self.reported.report(error, reason);
+        self.error_log.report(error, reason);
     }
 
-    /// Something works again: the next error is logged at once.
+    /// Records a successful operation, so that the next error is logged immediately.
     pub(crate) fn recovered(&self) {
-        let mut errors = self.reported.errors.lock();
+        let mut errors = self.error_log.errors.lock();
         if !errors.is_empty() {
             errors.clear();
             tracing::info!(topic = self.binding.topic, group = self.binding.group, "connected to Kafka again");
@@ -99,7 +101,7 @@ impl Settings {
     }
 }
 
-/// Properties that the client rejects, each by itself, and then all together.
+/// Validates the client properties, first individually and then in combination.
 pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
     let rejected = |(name, value): (&String, &String)| {
         let error = ClientConfig::new().set(name, value).create_native_config().err()?;
@@ -114,25 +116,25 @@ pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
         return problems;
     }
     // A combination may be invalid too, such as a mechanism without a password.
-    let binding = options.bindings.first().map(|binding| Settings::new(options, &Arc::new(binding.clone())));
+    let binding = options.bindings.first().map(|binding| ClientSettings::new(options, &Arc::new(binding.clone())));
     let failure = binding.and_then(|settings| settings.connect::<BaseConsumer<_>>(None).err());
     failure.map(|error| Problem::new("Kafka", error.to_string())).into_iter().collect()
 }
 
-/// Receives what the client reports.
+/// Receives the client's log, error and rebalance callbacks.
 pub(crate) struct ConnectorContext {
-    reported: Arc<Reported>,
+    error_log: Arc<ErrorLog>,
     revoked: Option<UnboundedSender<Vec<i32>>>,
 }
 
 impl ClientContext for ConnectorContext {
     fn log(&self, _level: RDKafkaLogLevel, facility: &str, message: &str) {
-        // What matters comes as an error too.
+        // Important messages also arrive as errors.
         tracing::debug!(target: "librdkafka", facility, "{message}");
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.reported.report(&error, reason);
+        self.error_log.report(&error, reason);
     }
 }
 
@@ -147,12 +149,12 @@ impl ConsumerContext for ConnectorContext {
 }
 
 /// Errors of a binding, and when each was last logged.
-struct Reported {
+struct ErrorLog {
     binding: Arc<Binding>,
     errors: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Reported {
+impl ErrorLog {
     fn report(&self, error: &KafkaError, reason: &str) {
         let code = error.rdkafka_error_code();
         if code.is_some_and(|code| EXPECTED.contains(&code)) {
@@ -161,7 +163,7 @@ impl Reported {
         let key = code.map_or_else(|| error.to_string(), |code| format!("{code:?}"));
         let now = clock::now();
         let mut errors = self.errors.lock();
-        if errors.get(&key).is_some_and(|last| now.duration_since(*last) < REPEAT) {
+        if errors.get(&key).is_some_and(|last| now.duration_since(*last) < ERROR_LOG_INTERVAL) {
             return;
         }
         errors.insert(key, now);
@@ -171,7 +173,7 @@ impl Reported {
     }
 }
 
-/// What failed, and what to check.
+/// Explains an error code and what to check.
 fn describe(code: Option<RDKafkaErrorCode>) -> &'static str {
     use RDKafkaErrorCode as Code;
     match code {

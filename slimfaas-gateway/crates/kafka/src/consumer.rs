@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rdkafka::consumer::{Consumer as _, StreamConsumer};
+use rdkafka::consumer::Consumer as _;
 use rdkafka::message::Message as _;
 use rdkafka::topic_partition_list::TopicPartitionList;
 use slimfaas_runtime::drain::Watch;
@@ -14,23 +14,22 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-use crate::client::{ConnectorContext, Settings};
-use crate::gateway::Gateway;
+use crate::client::{ClientSettings, KafkaConsumer};
+use crate::gateway::GatewayClient;
+use crate::metrics::PAUSED;
 use crate::options::Binding;
-use crate::partition::{Outgoing, Partition, WINDOW};
-use crate::report::PAUSED;
+use crate::partition::{Partition, WINDOW};
+use crate::request::RecordRequest;
 
-pub(crate) type KafkaConsumer = StreamConsumer<ConnectorContext>;
-
-/// Memory for the records of a binding that the gateway does not have yet.
+/// Memory budget for the undelivered records of a binding, in KiB.
 const BUDGET_KIB: u32 = 32 * 1024;
-/// Then a partition is paused. Shorter waits cost nothing, but a paused partition is read again from the broker.
+/// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are fetched again.
 const FULL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Between two looks at whether paused partitions have room again.
+/// Poll interval for resuming paused partitions.
 const RESUME_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the process stops. Errors of Kafka are reported and end nothing.
-pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Watch) -> io::Result<()> {
+/// Consumes the topic until the drain. Broker errors are logged and retried.
+pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, mut stop: Watch) -> io::Result<()> {
     let (sender, mut revoked) = mpsc::unbounded_channel();
     let consumer: Arc<KafkaConsumer> = Arc::new(settings.connect(Some(sender))?);
     consumer.subscribe(&[&settings.binding.topic]).map_err(io::Error::other)?;
@@ -40,7 +39,7 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
     let mut resume = interval(RESUME_INTERVAL);
     loop {
         tokio::select! {
-            // A partition is given up before its next record, which may come from a new assignment.
+            // A revocation is handled before the partition's next record, which may come from a new assignment.
             biased;
             Some(partitions) = revoked.recv() => assigned.revoke(&partitions),
             () = stop.signaled() => break,
@@ -50,10 +49,10 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
                 // Errors are reported by the client's context.
                 let Ok(message) = received else { continue };
                 settings.recovered();
-                let outgoing = Outgoing::new(&message, &settings.binding);
+                let request = RecordRequest::new(&message, &settings.binding);
                 let (partition, offset) = (message.partition(), message.offset());
                 drop(message);
-                assigned.accept(partition, offset, outgoing).await?;
+                assigned.accept(partition, offset, request).await?;
             }
         }
     }
@@ -64,21 +63,17 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
 /// The partitions that this process reads.
 struct Assigned {
     consumer: Arc<KafkaConsumer>,
-    gateway: Arc<Gateway>,
+    gateway: Arc<GatewayClient>,
     budget: Arc<Semaphore>,
     partitions: BTreeMap<i32, Partition>,
     tasks: JoinSet<()>,
 }
 
 impl Assigned {
-    /// Passes a record on. When there is no room for it, it is the last one of its partition for a while.
-    async fn accept(&mut self, number: i32, offset: i64, outgoing: Outgoing) -> io::Result<()> {
+    /// Sends a record to its partition's task, and pauses the partition if the record gets no permits in time.
+    async fn accept(&mut self, number: i32, offset: i64, request: RecordRequest) -> io::Result<()> {
         if self.partitions.get(&number).is_some_and(|partition| offset < partition.next) {
-            tracing::warn!(
-                partition = number,
-                offset,
-                "offsets begin again: the topic was created anew or lost records"
-            );
+            tracing::warn!(partition = number, offset, "offsets were reset: the topic was recreated or truncated");
             self.revoke(&[number]);
         }
         let partition = self.partitions.entry(number).or_insert_with(|| {
@@ -88,24 +83,27 @@ impl Assigned {
             Partition { window, records, next: 0, is_paused: false, task: self.tasks.spawn(task) }
         });
         let window = Arc::clone(&partition.window).acquire_owned();
-        let budget = Arc::clone(&self.budget).acquire_many_owned(outgoing.kib().min(BUDGET_KIB));
-        let room = timeout(FULL_TIMEOUT, async { (window.await.ok(), budget.await.ok()) }).await.ok();
+        let budget = Arc::clone(&self.budget).acquire_many_owned(request.kib().min(BUDGET_KIB));
+        let permits = timeout(FULL_TIMEOUT, async { (window.await.ok(), budget.await.ok()) }).await.ok();
         partition.next = offset + 1;
-        if room.is_none() && !partition.is_paused {
+        if permits.is_none() && !partition.is_paused {
             partition.is_paused = true;
             self.consumer.pause(&list(&self.gateway.binding, number)).map_err(io::Error::other)?;
             self.count_paused();
         }
-        // The task ends after its sender only.
+        // The task runs until its sender is dropped.
         let partition = self.partitions.get(&number).expect("it was inserted above");
-        partition.records.send((offset, outgoing, room)).map_err(|_closed| io::Error::other("a partition's task ended"))
+        partition
+            .records
+            .send((offset, request, permits))
+            .map_err(|_closed| io::Error::other("a partition's task ended"))
     }
 
-    /// Continues paused partitions that have room again.
+    /// Resumes paused partitions that have capacity again.
     fn resume(&mut self) -> io::Result<()> {
         let has_budget = self.budget.available_permits() >= BUDGET_KIB as usize / 2;
-        let has_room = |partition: &Partition| has_budget && partition.window.available_permits() >= WINDOW / 2;
-        let paused = self.partitions.iter_mut().filter(|(_, partition)| partition.is_paused && has_room(partition));
+        let has_capacity = |partition: &Partition| has_budget && partition.window.available_permits() >= WINDOW / 2;
+        let paused = self.partitions.iter_mut().filter(|(_, partition)| partition.is_paused && has_capacity(partition));
         let mut resumed = false;
         for (number, partition) in paused {
             partition.is_paused = false;
@@ -118,7 +116,7 @@ impl Assigned {
         Ok(())
     }
 
-    /// Another process may read these now: what was not delivered yet is dropped.
+    /// Drops the undelivered records of revoked partitions, which another consumer may now read.
     fn revoke(&mut self, numbers: &[i32]) {
         for number in numbers {
             let Some(partition) = self.partitions.remove(number) else { continue };
@@ -133,10 +131,10 @@ impl Assigned {
 
     fn count_paused(&self) {
         let paused = self.partitions.values().filter(|partition| partition.is_paused).count();
-        self.gateway.report.set(PAUSED, &self.gateway.binding, i64::try_from(paused).unwrap_or(i64::MAX));
+        self.gateway.metrics.set(PAUSED, &self.gateway.binding, i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
-    /// Waits for requests on their way, within the drain timeout. Dropping the consumer commits what they achieved.
+    /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their offsets.
     async fn finish(mut self, stop: &mut Watch) {
         self.partitions.clear();
         tokio::select! {

@@ -1,4 +1,4 @@
-//! Sends records to the gateway until it has them.
+//! Sends records to the gateway, with retries until it accepts them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,49 +15,49 @@ use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use crate::metrics::{ConnectorMetrics, RECORDS, WAITS};
 use crate::options::{Binding, KafkaOptions};
-use crate::partition::Outgoing;
-use crate::report::{RECORDS, Report, WAITS};
-use crate::verdict::{RETRY_SECONDS, Route, Verdict, judge, problem, wait};
+use crate::request::RecordRequest;
+use crate::verdict::{DeliveryVerdict, RETRY_SECONDS, RouteKind, backoff, classify, problem};
 
-/// For a function's answer, or all deliveries of an event. The gateway has shorter timeouts of its own.
+/// Timeout for a function's response, or for all deliveries of an event. The gateway's own timeouts are shorter.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A connection whose gateway has disappeared is noticed within a minute.
+/// TCP keepalive interval; detects a dead gateway within a minute.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The gateway, as the records of one binding see it.
-pub(crate) struct Gateway {
+/// The HTTP client that delivers the records of one binding to the gateway.
+pub(crate) struct GatewayClient {
     pub(crate) binding: Arc<Binding>,
-    pub(crate) report: Arc<Report>,
+    pub(crate) metrics: Arc<ConnectorMetrics>,
     client: Client<HttpConnector, Full<Bytes>>,
-    /// Scheme and authority.
+    /// Scheme and authority of the gateway's URL.
     base: String,
     route: String,
     queue_route: Option<String>,
     wake_route: String,
     http_timeout: Duration,
-    /// Requests at a time.
-    slots: Semaphore,
-    /// Held by the one record that tries again while the gateway takes none.
-    probe: tokio::sync::Mutex<()>,
+    /// Permits of the binding's concurrency limit.
+    permits: Semaphore,
+    /// Lock that lets only one record retry while the gateway accepts none.
+    retry_lock: tokio::sync::Mutex<()>,
     warned: Mutex<Option<Instant>>,
 }
 
-/// What came of one request.
-struct Answer {
-    verdict: Verdict,
-    /// Status, or the failure of the connection.
+/// The result of one delivery attempt.
+struct GatewayResult {
+    verdict: DeliveryVerdict,
+    /// The HTTP status, or `none` if there was no response.
     cause: String,
     detail: String,
 }
 
-impl Gateway {
-    pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>, report: &Arc<Report>) -> Self {
+impl GatewayClient {
+    pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>, metrics: &Arc<ConnectorMetrics>) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(options.http_timeout));
@@ -68,57 +68,57 @@ impl Gateway {
         client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
         Self {
             binding: Arc::clone(binding),
-            report: Arc::clone(report),
+            metrics: Arc::clone(metrics),
             client: client.build(connector),
             base: options.gateway.to_string().trim_end_matches('/').to_owned(),
             route: binding.route(),
             queue_route: binding.queue_route(),
             wake_route: options.wake_path.replace("{functionName}", &binding.target),
             http_timeout: options.http_timeout,
-            slots: Semaphore::new(binding.parallel),
-            probe: tokio::sync::Mutex::default(),
+            permits: Semaphore::new(binding.concurrency),
+            retry_lock: tokio::sync::Mutex::default(),
             warned: Mutex::default(),
         }
     }
 
-    /// Returns once the gateway has the record, or once it is certain that it will never take it.
-    pub(crate) async fn deliver(&self, partition: i32, offset: i64, record: &Outgoing) {
+    /// Delivers a record; returns once the gateway has accepted it or rejected it permanently.
+    pub(crate) async fn deliver(&self, partition: i32, offset: i64, record: &RecordRequest) {
         let outcome = self.outcome(partition, offset, record).await;
-        self.report.count(RECORDS, &self.binding, ("outcome", outcome));
+        self.metrics.count(RECORDS, &self.binding, ("outcome", outcome));
     }
 
-    async fn outcome(&self, partition: i32, offset: i64, record: &Outgoing) -> &'static str {
+    async fn outcome(&self, partition: i32, offset: i64, record: &RecordRequest) -> &'static str {
         let topic = &*self.binding.topic;
         let (mut waits, mut failures) = (0, 0);
-        let (mut slot, mut probe) = (None, None);
+        let (mut permit, mut retry_lock) = (None, None);
         loop {
-            // Kept while the gateway takes nothing: the record that tries for all must not wait for a slot of the others.
-            if slot.is_none() {
-                slot = Some(self.slots.acquire().await.expect("it is never closed"));
+            // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's permit.
+            if permit.is_none() {
+                permit = Some(self.permits.acquire().await.expect("it is never closed"));
             }
-            let kind = if self.queue_route.is_some() { Route::Call } else { Route::Handover };
-            let mut answer = self.send(&self.route, kind, record).await;
-            if answer.verdict == Verdict::Failed && failures < RETRY_SECONDS.len() {
-                (slot, probe) = (None, None);
-                self.report.count(WAITS, &self.binding, ("status", &answer.cause));
+            let kind = if self.queue_route.is_some() { RouteKind::Sync } else { RouteKind::Async };
+            let mut result = self.send(&self.route, kind, record).await;
+            if result.verdict == DeliveryVerdict::Failed && failures < RETRY_SECONDS.len() {
+                (permit, retry_lock) = (None, None);
+                self.metrics.count(WAITS, &self.binding, ("status", &result.cause));
                 sleep(Duration::from_secs(RETRY_SECONDS[failures])).await;
                 failures += 1;
                 continue;
             }
-            let is_over = matches!(answer.verdict, Verdict::Failed | Verdict::Rejected);
+            let is_over = matches!(result.verdict, DeliveryVerdict::Failed | DeliveryVerdict::Rejected);
             if let Some(queue) = self.queue_route.as_ref().filter(|_| is_over) {
-                // The queue tries it again and keeps it as a dead letter.
-                let (status, detail) = (answer.cause, answer.detail);
-                answer = self.send(queue, Route::Handover, record).await;
-                if answer.verdict == Verdict::Delivered {
+                // The queue retries the record, and finally keeps it as a dead letter.
+                let (status, detail) = (result.cause, result.detail);
+                result = self.send(queue, RouteKind::Async, record).await;
+                if result.verdict == DeliveryVerdict::Delivered {
                     tracing::warn!(topic, partition, offset, status, detail, "the function failed; queued the record");
                     return "set_aside";
                 }
             }
-            match answer.verdict {
-                Verdict::Delivered => return "delivered",
-                Verdict::Rejected | Verdict::Failed => {
-                    let (status, detail) = (answer.cause, answer.detail);
+            match result.verdict {
+                DeliveryVerdict::Delivered => return "delivered",
+                DeliveryVerdict::Rejected | DeliveryVerdict::Failed => {
+                    let (status, detail) = (result.cause, result.detail);
                     tracing::error!(
                         topic,
                         partition,
@@ -129,25 +129,26 @@ impl Gateway {
                     );
                     return "skipped";
                 }
-                Verdict::Wait => {
+                DeliveryVerdict::Wait => {
                     if self.may_warn() {
-                        let (status, detail) = (&answer.cause, answer.detail);
+                        let (status, detail) = (&result.cause, result.detail);
                         tracing::warn!(
                             topic,
                             partition,
                             offset,
                             status,
                             detail,
-                            "the gateway takes no records; will retry"
+                            "the gateway is not accepting records; will retry"
                         );
                     }
-                    self.report.count(WAITS, &self.binding, ("status", &answer.cause));
-                    // Others would get the same answer, and the queue gives it at once; functions and subscribers do not.
-                    if is_queued(&self.route) && probe.is_none() {
-                        // After this lock, the record before may have succeeded.
-                        probe = Some(self.probe.lock().await);
+                    self.metrics.count(WAITS, &self.binding, ("status", &result.cause));
+                    // The queue would reject all other records too, so only one retries. Functions and subscribers may
+                    // respond differently to each record.
+                    if is_queued(&self.route) && retry_lock.is_none() {
+                        // No backoff here: the previous holder of the lock may have succeeded.
+                        retry_lock = Some(self.retry_lock.lock().await);
                     } else {
-                        sleep(wait(waits)).await;
+                        sleep(backoff(waits)).await;
                         waits += 1;
                     }
                 }
@@ -155,7 +156,7 @@ impl Gateway {
         }
     }
 
-    /// Once a minute: many records wait for the same reason.
+    /// Limits warnings to one per minute, since many records wait for the same reason.
     fn may_warn(&self) -> bool {
         let mut warned = self.warned.lock();
         let now = clock::now();
@@ -166,18 +167,18 @@ impl Gateway {
         may
     }
 
-    async fn send(&self, route: &str, kind: Route, record: &Outgoing) -> Answer {
+    async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
         let limit = if is_queued(route) { self.http_timeout } else { CALL_TIMEOUT };
         let sent = timeout(limit, self.exchange(route, record.headers.clone(), record.body.clone()));
         match sent.await.unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}"))) {
             Ok((status, body)) => {
-                let verdict = judge(kind, status, problem(&body).as_deref());
+                let verdict = classify(kind, status, problem(&body).as_deref());
                 let detail = String::from_utf8_lossy(&body[..body.len().min(200)]).into_owned();
-                Answer { verdict, cause: status.to_string(), detail }
+                GatewayResult { verdict, cause: status.to_string(), detail }
             }
             Err(error) => {
                 let detail = format!("{error:#}");
-                Answer { verdict: Verdict::Wait, cause: "none".to_owned(), detail }
+                GatewayResult { verdict: DeliveryVerdict::Wait, cause: "none".to_owned(), detail }
             }
         }
     }
@@ -188,8 +189,8 @@ impl Gateway {
         *request.uri_mut() = Uri::try_from(format!("{}{route}", self.base)).context("invalid address")?;
         *request.headers_mut() = headers;
         let (head, body) = self.client.request(request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        // Too large an answer of a function: only its status counts.
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        // If a function's response is too large, only its status counts.
         let body = body.map(|body| body.to_bytes()).unwrap_or_default();
         Ok((head.status.as_u16(), body))
     }
@@ -198,12 +199,12 @@ impl Gateway {
     pub(crate) async fn wake(&self) -> anyhow::Result<()> {
         let request = self.exchange(&self.wake_route, HeaderMap::new(), Bytes::new());
         let (status, _) = timeout(self.http_timeout, request).await.context("no response")??;
-        anyhow::ensure!((200..300).contains(&status), "the gateway answered {status}");
+        anyhow::ensure!((200..300).contains(&status), "the gateway responded with {status}");
         Ok(())
     }
 }
 
-/// Whether the gateway answers once it has stored the request.
+/// Returns whether the gateway responds on this route as soon as it has queued the request.
 fn is_queued(route: &str) -> bool {
     route.starts_with("/async-function/")
 }

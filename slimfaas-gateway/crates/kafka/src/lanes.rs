@@ -1,10 +1,10 @@
-//! Records with the same key, one after the other.
+//! Delivers records with the same key in order, one at a time. Pure.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// For each key with a record on its way, those that wait for it.
+/// The queued records of each key that has a record in flight.
 #[derive(Debug)]
-pub struct Lanes<R> {
+pub(crate) struct Lanes<R> {
     waiting: BTreeMap<Vec<u8>, VecDeque<R>>,
 }
 
@@ -16,7 +16,7 @@ impl<R> Default for Lanes<R> {
 
 impl<R> Lanes<R> {
     /// Returns the record if it can be sent now.
-    pub fn enter(&mut self, key: &[u8], record: R) -> Option<R> {
+    pub(crate) fn enter(&mut self, key: &[u8], record: R) -> Option<R> {
         if let Some(waiting) = self.waiting.get_mut(key) {
             waiting.push_back(record);
             return None;
@@ -25,8 +25,8 @@ impl<R> Lanes<R> {
         Some(record)
     }
 
-    /// The key's record has arrived. Returns the next one to send.
-    pub fn leave(&mut self, key: &[u8]) -> Option<R> {
+    /// Completes the key's in-flight record, and returns the next one to send.
+    pub(crate) fn leave(&mut self, key: &[u8]) -> Option<R> {
         let next = self.waiting.get_mut(key)?.pop_front();
         if next.is_none() {
             self.waiting.remove(key);

@@ -1,15 +1,25 @@
-//! What `slimfaas-kafka` decides, without Kafka's client: the program itself is `bin/slimfaas-kafka.rs`, behind the
-//! feature `kafka`. The gateway uses nothing of this.
+//! The Kafka connector: delivers the records of Kafka topics to functions through the gateway, at least once.
 //!
-//! Read `options`, then the life of a record: `record` makes a request of it, `verdict` reads the gateway's answer,
-//! `progress` says which offset may be committed. `lanes` keeps the order of a key, `wake` is for bindings that consume
-//! nothing, and `report` counts.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//! Read `options` and `connector`, then follow a record: `consumer` receives it, `request` and `record` convert it to
+//! HTTP, `partition` orders it by key (`lanes`), `gateway` sends it, `verdict` classifies the response, and `progress`
+//! tracks the offset to commit. `monitor` measures lag and wakes functions that consume a topic themselves (`wake`).
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
-pub mod lanes;
-pub mod options;
-pub mod progress;
-pub mod record;
-pub mod report;
-pub mod verdict;
-pub mod wake;
+mod client;
+mod connector;
+mod consumer;
+mod gateway;
+mod lanes;
+mod metrics;
+mod monitor;
+mod options;
+mod partition;
+mod progress;
+mod record;
+mod request;
+mod server;
+mod verdict;
+mod wake;
+
+pub use connector::{load_options, run};
+pub use options::KafkaOptions;

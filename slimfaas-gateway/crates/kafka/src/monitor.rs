@@ -1,4 +1,4 @@
-//! Measures how far a consumer group is behind, and wakes functions that consume a topic themselves.
+//! Measures consumer group lag, and wakes functions that consume a topic themselves.
 
 use std::io;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain::Watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::client::{ConnectorContext, Settings};
-use crate::gateway::Gateway;
+use crate::client::{ClientSettings, ConnectorContext};
+use crate::gateway::GatewayClient;
+use crate::metrics::{LAST_ACTIVITY, PENDING, WAKEUPS};
 use crate::options::DeliveryMode;
-use crate::report::{LAST_ACTIVITY, PENDING, WAKEUPS};
-use crate::wake::Seen;
+use crate::wake::WakeState;
 
-/// Sums over all partitions.
+/// A consumer group's lag and committed offsets, summed over all partitions.
 struct Lag {
     pending: i64,
     committed: i64,
 }
 
-pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Watch) -> io::Result<()> {
+pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, mut stop: Watch) -> io::Result<()> {
     let consumer: Arc<BaseConsumer<ConnectorContext>> = Arc::new(settings.connect(None)?);
     let mut checks = interval(settings.check_interval);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut seen = Seen::default();
+    let mut seen = WakeState::default();
     let mut last_committed = None;
     loop {
         tokio::select! {
@@ -43,14 +43,14 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
             Ok(lag) => lag,
             Err(error) => {
                 settings.report(&error, "failed to read the group's offsets");
-                gateway.report.remove(PENDING, &settings.binding);
+                gateway.metrics.remove(PENDING, &settings.binding);
                 continue;
             }
         };
-        gateway.report.set(PENDING, &settings.binding, lag.pending);
+        gateway.metrics.set(PENDING, &settings.binding, lag.pending);
         if last_committed.replace(lag.committed).is_some_and(|last| last != lag.committed) {
             let seconds = i64::try_from(clock::unix_millis() / 1000).unwrap_or(i64::MAX);
-            gateway.report.set(LAST_ACTIVITY, &settings.binding, seconds);
+            gateway.metrics.set(LAST_ACTIVITY, &settings.binding, seconds);
         }
         if let DeliveryMode::Wake(rule) = &settings.binding.delivery {
             settings.recovered();
@@ -59,7 +59,7 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
             match gateway.wake().await {
                 Ok(()) => {
                     tracing::info!(function, reason, pending = lag.pending, "woke the function");
-                    gateway.report.count(WAKEUPS, &settings.binding, ("reason", reason));
+                    gateway.metrics.count(WAKEUPS, &settings.binding, ("reason", reason));
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -75,10 +75,10 @@ pub(crate) async fn run(settings: Settings, gateway: Arc<Gateway>, mut stop: Wat
     }
 }
 
-/// Blocks for some round trips to the brokers.
-fn measure(consumer: &BaseConsumer<ConnectorContext>, settings: &Settings) -> Result<Lag, KafkaError> {
+/// Measures the lag. Blocks for several round trips to the brokers.
+fn measure(consumer: &BaseConsumer<ConnectorContext>, settings: &ClientSettings) -> Result<Lag, KafkaError> {
     let (topic, timeout) = (&*settings.binding.topic, settings.timeout);
-    // Serves the client's reports, such as a failed authentication.
+    // Runs the client's callbacks, for example for a failed authentication.
     let _nothing = consumer.poll(std::time::Duration::ZERO);
     let metadata = consumer.fetch_metadata(Some(topic), timeout)?;
     let mut partitions = TopicPartitionList::new();

@@ -1,5 +1,5 @@
-//! Options of the connector, from environment variables. The names that the original has mean the same; bindings without
-//! `Deliver` consume nothing, as there.
+//! Options of the connector, from environment variables. Names from SlimFaas (.NET) keep their meaning; as there, a
+//! binding without `Deliver` only wakes its function.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,40 +66,41 @@ const FIELDS: &[&str] = &[
     COOLDOWN,
 ];
 
+/// The validated configuration of the connector.
 #[derive(Clone, Debug)]
 pub struct KafkaOptions {
-    pub gateway: Uri,
-    /// With `{functionName}`.
-    pub wake_path: String,
-    /// For requests that need no function; others have the gateway's timeouts.
-    pub http_timeout: Duration,
-    pub check_interval: Duration,
-    pub kafka_timeout: Duration,
-    /// Of `/metrics` and `/health`.
-    pub port: u16,
-    /// Of Kafka's client.
-    pub properties: BTreeMap<String, String>,
-    pub bindings: Vec<Binding>,
+    pub(crate) gateway: Uri,
+    /// Path template of wake requests, containing `{functionName}`.
+    pub(crate) wake_path: String,
+    /// Timeout of requests that do not wait for a function; the gateway's timeouts apply to the others.
+    pub(crate) http_timeout: Duration,
+    pub(crate) check_interval: Duration,
+    pub(crate) kafka_timeout: Duration,
+    /// Port of `/metrics` and `/health`.
+    pub(crate) port: u16,
+    /// Properties of the librdkafka client.
+    pub(crate) properties: BTreeMap<String, String>,
+    pub(crate) bindings: Vec<Binding>,
 }
 
-/// What becomes of the records of a topic.
+/// The mapping of a topic to a function or an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Binding {
-    pub topic: String,
-    pub group: String,
-    /// The function, or the event.
-    pub target: String,
-    pub delivery: DeliveryMode,
-    /// Requests to the gateway at a time.
-    pub parallel: usize,
-    /// The CloudEvents' type of records that are none.
-    pub event_type: String,
-    /// Where a group without committed offsets begins.
-    pub starts_at_end: bool,
+pub(crate) struct Binding {
+    pub(crate) topic: String,
+    pub(crate) group: String,
+    /// Name of the function or event.
+    pub(crate) target: String,
+    pub(crate) delivery: DeliveryMode,
+    /// Maximum number of requests in flight to the gateway.
+    pub(crate) concurrency: usize,
+    /// CloudEvents `type` for records that are not CloudEvents already.
+    pub(crate) event_type: String,
+    /// A group without committed offsets starts at the latest offset instead of the earliest.
+    pub(crate) starts_at_end: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeliveryMode {
+pub(crate) enum DeliveryMode {
     /// The function consumes the topic itself, and is woken when there are records.
     Wake(WakeRule),
     /// Each record is an asynchronous call.
@@ -111,8 +112,8 @@ pub enum DeliveryMode {
 }
 
 impl Binding {
-    /// Where the records of this binding are sent.
-    pub fn route(&self) -> String {
+    /// Returns the gateway path to which this binding's records are sent.
+    pub(crate) fn route(&self) -> String {
         match &self.delivery {
             DeliveryMode::Wake(_) | DeliveryMode::Event => format!("/publish-event/{}", self.target),
             DeliveryMode::Async { path } => format!("/async-function/{}{path}", self.target),
@@ -120,8 +121,8 @@ impl Binding {
         }
     }
 
-    /// Where records go that a function does not take in order.
-    pub fn queue_route(&self) -> Option<String> {
+    /// Returns the gateway path that queues records whose in-order delivery failed.
+    pub(crate) fn queue_route(&self) -> Option<String> {
         match &self.delivery {
             DeliveryMode::InOrder { path } => Some(format!("/async-function/{}{path}", self.target)),
             _ => None,
@@ -132,12 +133,12 @@ impl Binding {
 /// Reads the options. `read_file` returns the content of a file, or why it cannot be read.
 ///
 /// # Errors
-/// All problems at once.
-pub fn load(
+/// Returns all invalid, missing and unknown options at once.
+pub(crate) fn load(
     variables: &BTreeMap<String, String>,
     read_file: impl FnOnce(&str) -> Result<String, String>,
 ) -> Result<KafkaOptions, Vec<Problem>> {
-    let mut reader = Reader::new(variables);
+    let mut reader = OptionReader::new(variables);
     let mut properties = BTreeMap::new();
     if let Some(file) = reader.text(PROPERTIES_FILE) {
         match read_file(&file) {
@@ -175,14 +176,14 @@ pub fn load(
     Ok(KafkaOptions { gateway, wake_path, http_timeout, check_interval, kafka_timeout, port, properties, bindings })
 }
 
-struct Reader<'v> {
-    /// By their names in upper case, since .NET's names are not case sensitive. Empty values count as absent.
+struct OptionReader<'v> {
+    /// Variables by upper-case name, since .NET options are case-insensitive. Empty values count as absent.
     variables: BTreeMap<String, (&'v str, &'v str)>,
     known: BTreeSet<String>,
     problems: Vec<Problem>,
 }
 
-impl<'v> Reader<'v> {
+impl<'v> OptionReader<'v> {
     fn new(variables: &'v BTreeMap<String, String>) -> Self {
         let given = variables.iter().map(|(name, value)| (name.to_ascii_uppercase(), (&**name, value.trim())));
         let variables = given.filter(|(_, (_, value))| !value.is_empty()).collect();
@@ -217,7 +218,7 @@ impl<'v> Reader<'v> {
         Duration::from_secs(self.number(name, 1..=86_400, default))
     }
 
-    /// Lines `name=value` with the names of librdkafka; `#` starts a comment.
+    /// Parses `name=value` lines with librdkafka property names; `#` starts a comment.
     fn properties(&mut self, text: &str, properties: &mut BTreeMap<String, String>) {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         for line in lines {
@@ -279,7 +280,7 @@ impl<'v> Reader<'v> {
                 None
             }
         };
-        let parallel = self.number(&name(PARALLEL), 1..=1000, 64);
+        let concurrency = self.number(&name(PARALLEL), 1..=1000, 64);
         let event_type = self.text(&name(EVENT_TYPE));
         let start = self.text(&name(START)).unwrap_or_else(|| "earliest".to_owned()).to_ascii_lowercase();
         if !["earliest", "latest"].contains(&&*start) {
@@ -289,10 +290,18 @@ impl<'v> Reader<'v> {
         let default_type = || if is_event { target.clone() } else { "org.apache.kafka.record".to_owned() };
         let event_type = event_type.unwrap_or_else(default_type);
         let starts_at_end = start == "latest";
-        Some(Binding { topic: topic?, group: group?, target, delivery: delivery?, parallel, event_type, starts_at_end })
+        Some(Binding {
+            topic: topic?,
+            group: group?,
+            target,
+            delivery: delivery?,
+            concurrency,
+            event_type,
+            starts_at_end,
+        })
     }
 
-    /// A mistyped name would have no effect.
+    /// Reports unknown options, since a mistyped name would silently have no effect.
     fn unknown_names(&mut self) {
         let is_option = |name: &str| PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         let unknown = self.variables.iter().filter(|(name, _)| is_option(name) && !self.known.contains(*name));
@@ -327,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_of_the_original_only_wake() {
+    fn bindings_without_deliver_only_wake() {
         let options = load_text(
             "Kafka__BootstrapServers=kafka:9092
              SlimFaasKafka__Bindings__0__Topic=orders

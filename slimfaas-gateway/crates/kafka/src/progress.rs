@@ -1,11 +1,11 @@
-//! Which offset of a partition may be committed: the first whose record the gateway does not have yet.
+//! Tracks the committable offset of a partition: that of the oldest undelivered record. Pure.
 
 use std::collections::VecDeque;
 
 /// The records of one partition from the first unfinished one on. Each keeps a guard until its offset can be committed,
 /// which bounds how many records are consumed again after a crash.
 #[derive(Debug)]
-pub struct Progress<G> {
+pub(crate) struct Progress<G> {
     records: VecDeque<Received<G>>,
 }
 
@@ -23,14 +23,14 @@ impl<G> Default for Progress<G> {
 }
 
 impl<G> Progress<G> {
-    /// Offsets rise, with gaps where a topic was compacted or a transaction ended.
-    pub fn receive(&mut self, offset: i64, guard: G) {
+    /// Adds a record. Offsets must increase; compaction and transaction markers leave gaps.
+    pub(crate) fn receive(&mut self, offset: i64, guard: G) {
         debug_assert!(self.records.back().is_none_or(|last| last.offset < offset), "offsets rise");
         self.records.push_back(Received { offset, is_finished: false, _guard: guard });
     }
 
-    /// Returns the offset to commit, if it has changed.
-    pub fn finish(&mut self, offset: i64) -> Option<i64> {
+    /// Marks a record as delivered, and returns the offset to commit if it has advanced.
+    pub(crate) fn finish(&mut self, offset: i64) -> Option<i64> {
         let index = self.records.binary_search_by_key(&offset, |record| record.offset).ok()?;
         self.records[index].is_finished = true;
         let mut committable = None;
@@ -38,10 +38,6 @@ impl<G> Progress<G> {
             committable = Some(self.records.front().map_or(first.offset + 1, |next| next.offset));
         }
         committable
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
     }
 }
 
@@ -67,7 +63,7 @@ mod tests {
         }
         assert_eq!(Rc::strong_count(&guard), 3, "records 7 and 8 keep their guards");
         assert_eq!(progress.finish(7), Some(9));
-        assert!(progress.is_empty());
+        assert!(progress.records.is_empty());
     }
 
     proptest! {

@@ -1,25 +1,25 @@
-//! The request that a record becomes: a CloudEvent in binary mode, or unchanged if it is a CloudEvent already.
+//! Maps a record to HTTP headers: a CloudEvent in binary mode, or unchanged if it is a CloudEvent already. Pure.
 
 use chrono::{DateTime, SecondsFormat};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use slimfaas_model::percent;
 
-/// A record of Kafka without its value, which is the request's body.
+/// A Kafka record without its value, which becomes the request body.
 #[derive(Clone, Debug, Default)]
-pub struct RecordHead<'a> {
-    pub topic: &'a str,
-    pub partition: i32,
-    pub offset: i64,
-    pub millis: Option<i64>,
-    pub key: Option<&'a [u8]>,
-    pub headers: Vec<(&'a str, &'a [u8])>,
+pub(crate) struct RecordHead<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
+    pub(crate) millis: Option<i64>,
+    pub(crate) key: Option<&'a [u8]>,
+    pub(crate) headers: Vec<(&'a str, &'a [u8])>,
 }
 
-/// The request's headers. `event_type` is for records that are not CloudEvents.
+/// Builds the request headers. `event_type` applies to records that are not CloudEvents.
 ///
-/// The names of attributes follow the CloudEvents' binding for Kafka, which prefixes them with `ce_`, and that for HTTP,
-/// which prefixes them with `ce-` and percent-encodes values.
-pub fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
+/// Attribute names follow the CloudEvents protocol bindings: Kafka prefixes them with `ce_`; HTTP prefixes them with
+/// `ce-` and percent-encodes the values.
+pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut is_event = false;
     for (name, value) in &record.headers {
@@ -66,7 +66,7 @@ fn add_event(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str)
     }
 }
 
-/// Ignores names that HTTP does not allow.
+/// Inserts a percent-encoded header; ignores names that HTTP does not allow.
 fn insert(headers: &mut HeaderMap, name: &str, value: &[u8]) {
     if let Ok(name) = HeaderName::try_from(name) {
         let value = HeaderValue::try_from(percent::encode(value)).expect("encoded text is printable");
@@ -113,16 +113,16 @@ mod tests {
 
     #[test]
     fn a_cloud_event_stays_as_it_is() {
-        let place = [("kafka-offset", "5"), ("kafka-partition", "0"), ("kafka-topic", "t")];
+        let position = [("kafka-offset", "5"), ("kafka-partition", "0"), ("kafka-topic", "t")];
         let binary: Vec<(&str, &[u8])> =
             vec![("ce_id", b"7"), ("ce_source", b"/s"), ("ce_type", b"paid"), ("ce_specversion", b"1.0")];
         let record = RecordHead { topic: "t", offset: 5, headers: binary, ..RecordHead::default() };
         let attributes = [("ce-id", "7"), ("ce-source", "/s"), ("ce-specversion", "1.0"), ("ce-type", "paid")];
-        check(&record, &[&attributes[..], &place].concat());
+        check(&record, &[&attributes[..], &position].concat());
         let structured: Vec<(&str, &[u8])> = vec![("content-type", b"application/cloudevents+json; charset=utf-8")];
         let record = RecordHead { headers: structured, ..record };
         let content_type = ("content-type", "application/cloudevents+json; charset=utf-8");
-        check(&record, &[&[content_type][..], &place].concat());
+        check(&record, &[&[content_type][..], &position].concat());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `/metrics` and `/health`.
+//! Serves `/metrics` and `/health`.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,19 +17,23 @@ use slimfaas_runtime::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::report::Report;
+use crate::metrics::ConnectorMetrics;
 
 const CONNECTIONS_MAX: usize = 64;
-/// Of a connection, whatever it does.
+/// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// All addresses, with IPv6 where the machine has it.
+/// Listens on all addresses, with IPv6 if the machine supports it.
 pub(crate) fn listen(port: u16) -> io::Result<std::net::TcpListener> {
     net::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
         .or_else(|_| net::listen(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))))
 }
 
-pub(crate) async fn run(listener: std::net::TcpListener, report: Arc<Report>, mut stop: Watch) -> io::Result<()> {
+pub(crate) async fn run(
+    listener: std::net::TcpListener,
+    metrics: Arc<ConnectorMetrics>,
+    mut stop: Watch,
+) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let mut connections = JoinSet::new();
     loop {
@@ -42,9 +46,9 @@ pub(crate) async fn run(listener: std::net::TcpListener, report: Arc<Report>, mu
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };
-                let report = Arc::clone(&report);
+                let metrics = Arc::clone(&metrics);
                 let service = service_fn(move |request| {
-                    let response = respond(&request, &report);
+                    let response = respond(&request, &metrics);
                     async move { Ok::<_, Infallible>(response) }
                 });
                 let mut server = http1::Builder::new();
@@ -55,9 +59,9 @@ pub(crate) async fn run(listener: std::net::TcpListener, report: Arc<Report>, mu
     }
 }
 
-fn respond(request: &Request<Incoming>, report: &Report) -> Response<Full<Bytes>> {
+fn respond(request: &Request<Incoming>, metrics: &ConnectorMetrics) -> Response<Full<Bytes>> {
     let text = match request.uri().path() {
-        "/metrics" => report.text(),
+        "/metrics" => metrics.text(),
         "/health" => "OK".to_owned(),
         _ => {
             let mut response = Response::default();

@@ -1,52 +1,53 @@
-//! What the gateway's answer means for a record.
+//! Classifies the gateway's response to a record. Pure.
 
 use std::time::Duration;
 
-/// After failures of a function that gets its records in order, before the record goes to its queue.
-pub const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
+/// Retry delays of a failed in-order delivery, in seconds. After the last one, the record goes to the function's queue.
+pub(crate) const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
 
-/// Between two tries of the one record that tries for all: doubled from the first to the last.
-const WAIT_FIRST: Duration = Duration::from_millis(100);
-const WAIT_LAST: Duration = Duration::from_secs(2);
+/// Initial backoff while the gateway accepts no records; doubles up to the maximum below.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// How a record was sent.
+/// The kind of route on which a record was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// As an asynchronous call or an event: the answer is the gateway's.
-    Handover,
-    /// As a synchronous call: the answer is the function's, unless the gateway rejected the call.
-    Call,
+pub(crate) enum RouteKind {
+    /// An asynchronous request or an event: the gateway responds.
+    Async,
+    /// A synchronous request: the function responds, unless the gateway rejects the request.
+    Sync,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum DeliveryVerdict {
     Delivered,
-    /// Nothing is wrong with the record: try again until it is taken.
+    /// The failure is unrelated to the record: retry until it is accepted.
     Wait,
-    /// The function failed: try again, but not for ever.
+    /// The function failed: retry a limited number of times.
     Failed,
-    /// No further try can help.
+    /// The rejection is permanent: do not retry.
     Rejected,
 }
 
-/// `problem`: the name of the gateway's rejection, if it is one.
-pub fn judge(route: Route, status: u16, problem: Option<&str>) -> Verdict {
+/// Classifies a response. `problem` is the problem type if the gateway itself rejected the request.
+pub(crate) fn classify(route: RouteKind, status: u16, problem: Option<&str>) -> DeliveryVerdict {
     match (route, status) {
-        (Route::Handover, 200..=299) | (Route::Call, 200..=399) => Verdict::Delivered,
-        // Only these are about the record. Others, such as 403 and 404, come from a configuration that can be corrected.
-        (Route::Handover, 400 | 413 | 414 | 415 | 422 | 431) => Verdict::Rejected,
-        (Route::Handover, _) | (Route::Call, 408 | 425 | 429) => Verdict::Wait,
-        (Route::Call, 400..=499) => Verdict::Rejected,
+        (RouteKind::Async, 200..=299) | (RouteKind::Sync, 200..=399) => DeliveryVerdict::Delivered,
+        // Only these are about the record. Others, such as 403 and 404, come from a configuration that can be
+        // corrected.
+        (RouteKind::Async, 400 | 413 | 414 | 415 | 422 | 431) => DeliveryVerdict::Rejected,
+        (RouteKind::Async, _) | (RouteKind::Sync, 408 | 425 | 429) => DeliveryVerdict::Wait,
+        (RouteKind::Sync, 400..=499) => DeliveryVerdict::Rejected,
         // A record may be what makes the function crash or hang.
-        (Route::Call, _) => match problem {
-            None | Some("response-failed" | "response-timeout") => Verdict::Failed,
-            Some(_) => Verdict::Wait,
+        (RouteKind::Sync, _) => match problem {
+            None | Some("response-failed" | "response-timeout") => DeliveryVerdict::Failed,
+            Some(_) => DeliveryVerdict::Wait,
         },
     }
 }
 
-/// The name in the gateway's description of a rejection.
-pub fn problem(body: &[u8]) -> Option<String> {
+/// Extracts the problem type from the body of a gateway's rejection.
+pub(crate) fn problem(body: &[u8]) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct ProblemType {
         r#type: String,
@@ -55,9 +56,9 @@ pub fn problem(body: &[u8]) -> Option<String> {
     r#type.strip_prefix("urn:slimfaas:problem:").map(str::to_owned)
 }
 
-/// Until the next try. `waits`: how many there have been in a row.
-pub fn wait(waits: u32) -> Duration {
-    WAIT_FIRST.saturating_mul(1 << waits.min(10)).min(WAIT_LAST)
+/// Returns the delay before the next attempt, after `waits` consecutive delays.
+pub(crate) fn backoff(waits: u32) -> Duration {
+    BACKOFF_MIN.saturating_mul(1 << waits.min(10)).min(BACKOFF_MAX)
 }
 
 #[cfg(test)]
@@ -65,27 +66,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_judged_by_who_gave_them() {
-        use Route::{Call, Handover};
-        use Verdict::{Delivered, Failed, Rejected, Wait};
+    fn classifies_responses_by_route_and_status() {
+        use DeliveryVerdict::{Delivered, Failed, Rejected, Wait};
+        use RouteKind::{Async, Sync};
         let check = |route, status, problem, expected| {
-            assert_eq!(judge(route, status, problem), expected, "{route:?} {status} {problem:?}");
+            assert_eq!(classify(route, status, problem), expected, "{route:?} {status} {problem:?}");
         };
-        check(Handover, 202, None, Delivered);
-        check(Handover, 204, None, Delivered);
-        check(Handover, 429, Some("queue-full"), Wait);
-        check(Handover, 503, Some("queue-unavailable"), Wait);
-        check(Handover, 404, None, Wait);
-        check(Handover, 403, Some("unknown-host"), Wait);
-        check(Handover, 413, Some("body-too-large"), Rejected);
-        check(Call, 200, None, Delivered);
-        check(Call, 302, None, Delivered);
-        check(Call, 422, None, Rejected);
-        check(Call, 429, None, Wait);
-        check(Call, 500, None, Failed);
-        check(Call, 503, None, Failed);
-        check(Call, 503, Some("wake-timeout"), Wait);
-        check(Call, 503, Some("response-failed"), Failed);
+        check(Async, 202, None, Delivered);
+        check(Async, 204, None, Delivered);
+        check(Async, 429, Some("queue-full"), Wait);
+        check(Async, 503, Some("queue-unavailable"), Wait);
+        check(Async, 404, None, Wait);
+        check(Async, 403, Some("unknown-host"), Wait);
+        check(Async, 413, Some("body-too-large"), Rejected);
+        check(Sync, 200, None, Delivered);
+        check(Sync, 302, None, Delivered);
+        check(Sync, 422, None, Rejected);
+        check(Sync, 429, None, Wait);
+        check(Sync, 500, None, Failed);
+        check(Sync, 503, None, Failed);
+        check(Sync, 503, Some("wake-timeout"), Wait);
+        check(Sync, 503, Some("response-failed"), Failed);
     }
 
     #[test]
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_grow_to_a_limit() {
-        assert_eq!([0, 2, 90].map(|waits| wait(waits).as_millis()), [100, 400, 2000]);
+    fn backoff_grows_to_a_limit() {
+        assert_eq!([0, 2, 90].map(|waits| backoff(waits).as_millis()), [100, 400, 2000]);
     }
 }

@@ -1,28 +1,28 @@
-//! When to wake a function that consumes a topic itself. The rules are those of the original.
+//! Decides when to wake a function that consumes a topic itself, by the rules of SlimFaas (.NET). Pure.
 
 use std::time::Duration;
 
 use slimfaas_runtime::clock::Tick;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WakeRule {
-    pub min_pending: i64,
-    pub min_consumed: i64,
-    pub keep_alive: Duration,
-    pub cooldown: Duration,
+pub(crate) struct WakeRule {
+    pub(crate) min_pending: i64,
+    pub(crate) min_consumed: i64,
+    pub(crate) keep_alive: Duration,
+    pub(crate) cooldown: Duration,
 }
 
-/// What was seen of a consumer group before.
+/// The last observed activity of a consumer group, and the time of the last wake.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
+pub(crate) struct WakeState {
     committed: Option<i64>,
     active: Option<Tick>,
     woken: Option<Tick>,
 }
 
-impl Seen {
+impl WakeState {
     /// Returns the reason to wake the function now. `committed` is the sum over all partitions.
-    pub fn check(&mut self, rule: &WakeRule, pending: i64, committed: i64, now: Tick) -> Option<&'static str> {
+    pub(crate) fn check(&mut self, rule: &WakeRule, pending: i64, committed: i64, now: Tick) -> Option<&'static str> {
         let consumed = committed - self.committed.replace(committed).unwrap_or(committed);
         if consumed >= rule.min_consumed {
             self.active = Some(now);
@@ -41,8 +41,8 @@ impl Seen {
         Some(reason)
     }
 
-    /// The function could not be woken: try again at the next check.
-    pub fn forget_wake(&mut self) {
+    /// Clears the cooldown after a failed wake, so that the next check retries.
+    pub(crate) fn forget_wake(&mut self) {
         self.woken = None;
     }
 }
@@ -55,7 +55,7 @@ mod tests {
     fn wakes_for_pending_records_and_for_activity() {
         let seconds = Duration::from_secs;
         let rule = WakeRule { min_pending: 1, min_consumed: 1, keep_alive: seconds(60), cooldown: seconds(30) };
-        let mut seen = Seen::default();
+        let mut seen = WakeState::default();
         let mut check = |at: u64, pending, committed| seen.check(&rule, pending, committed, Tick(1000 * at));
         assert_eq!(check(1, 0, 100), None);
         assert_eq!(check(6, 5, 100), Some("pending"));

@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 
+/// The destination of a TCP connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
+    /// An IP address and a port.
     Socket(SocketAddr),
     /// A host name, resolved for each connection (docker-compose, a Service).
     Host(Arc<str>, u16),

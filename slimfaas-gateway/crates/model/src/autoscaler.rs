@@ -1,4 +1,4 @@
-//! Another program that sets a function's replicas.
+//! External autoscalers that set a function's replicas.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,14 +6,16 @@ use std::sync::Arc;
 /// A HorizontalPodAutoscaler that targets the function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Autoscaler {
+    /// Name of the HorizontalPodAutoscaler.
     pub name: Arc<str>,
-    /// KEDA has created it for a ScaledObject, and sets zero and one itself.
+    /// KEDA created the autoscaler for a ScaledObject, and scales between zero and one itself.
     pub is_keda: bool,
+    /// The autoscaler's `minReplicas`.
     pub replicas_min: u32,
 }
 
 impl Autoscaler {
-    /// It may also let the function sleep. Otherwise it does nothing while there are no replicas.
+    /// Returns whether the autoscaler handles scaling to and from zero. Otherwise it is inactive at zero replicas.
     pub fn decides_zero(&self) -> bool {
         self.is_keda || self.replicas_min == 0
     }

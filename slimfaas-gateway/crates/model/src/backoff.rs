@@ -11,17 +11,19 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// Creates a backoff that starts at `first` and is capped at `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
         Self { first, longest, next: first }
     }
 
+    /// Returns the current delay and doubles the next one.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.next;
         self.next = delay.saturating_mul(2).min(self.longest);
         delay
     }
 
-    /// The delay before a restart. A run at least as long as the longest delay was stable and resets the backoff.
+    /// Returns the delay before a restart. A run that lasted at least the longest delay resets the backoff.
     pub fn after_run(&mut self, ran: Duration) -> Duration {
         if ran >= self.longest {
             self.reset();
@@ -29,6 +31,7 @@ impl Backoff {
         self.next_delay()
     }
 
+    /// Restarts from the first delay.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

@@ -1,33 +1,44 @@
-//! The caller of a request, as its connection proves it. Headers are no proof.
+//! The caller of a request, authenticated by its connection and never by headers.
 
 use crate::function::FunctionId;
 use crate::visibility::Trust;
 
+/// The authenticated sender of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Not a known workload.
+    /// A client that is not a known workload.
     Outside,
-    /// A web page of another site in an internal browser. It has the permissions of an external caller.
+    /// A cross-origin web page in an internal browser. It has the permissions of an external caller.
     Page,
     /// A pod (or, locally, a process) of a known workload.
-    Pod { workload: FunctionId, trust: Trust },
+    Pod {
+        /// Workload that owns the pod.
+        workload: FunctionId,
+        /// Trust level of the workload's calls.
+        trust: Trust,
+    },
     /// A run of a job.
-    Job { job: FunctionId },
+    Job {
+        /// Job that the run belongs to.
+        job: FunctionId,
+    },
     /// Another gateway, or a user of the dashboard.
     Gateway,
 }
 
-/// What a request may see and change besides calling functions, as its token proves it.
+/// The administrative role that a request's token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// What every client may see.
+    /// Grants access to public information only.
     None,
-    /// Everything but logs and queued requests; no changes.
+    /// Grants read access to everything except logs and queued requests.
     Viewer,
+    /// Grants full read and write access.
     Administrator,
 }
 
 impl Access {
+    /// Returns the name used in API responses.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "None",

@@ -1,8 +1,7 @@
-//! The binary form of everything that is stored or sent: variable-length integers and length-prefixed bytes, without
-//! field names.
+//! The binary encoding for storage and peer messages: varints and length-prefixed bytes, without field names.
 //!
-//! `record!` and `tagged!` declare a type and its form at once: fields are written in the order of their declaration.
-//! Decoded [`Bytes`] share the memory of the buffer.
+//! `record!` and `tagged!` declare a type together with its encoding: fields are written in declaration order. Decoded
+//! [`Bytes`] share the memory of the buffer.
 
 use std::sync::Arc;
 
@@ -10,28 +9,39 @@ use bytes::Bytes;
 
 use crate::function::FunctionId;
 
-/// The bytes are not what this version writes.
+/// The input is corrupt or was written by an incompatible version. The text describes the defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(pub &'static str);
 
+/// The result of decoding a value.
 pub type Result<T> = std::result::Result<T, DecodeError>;
 
-/// A value with a binary form.
+/// A value with a binary encoding.
 pub trait Codec: Sized {
+    /// Appends the encoded value.
     fn write(&self, writer: &mut Writer);
 
+    /// Decodes the next value.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is truncated or malformed.
     fn read(reader: &mut Reader) -> Result<Self>;
 
-    /// The value of a table's row.
+    /// Encodes the value as a table row or a message.
     fn to_row(&self) -> Vec<u8> {
-        // Enough for an element without failed attempts, so that the buffer need not grow.
+        // Enough for a queued request without failed attempts, so that the buffer need not grow.
         let mut writer = Writer::with_capacity(128);
         self.write(&mut writer);
         writer.0
     }
 
-    /// Fails if bytes are left over.
+    /// Decodes a table row or a message.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is truncated, malformed or has trailing bytes.
     fn from_row(row: Bytes) -> Result<Self> {
         let mut reader = Reader::new(row);
         let value = Self::read(&mut reader)?;
@@ -40,7 +50,7 @@ pub trait Codec: Sized {
     }
 }
 
-/// Declares a structure with a [`Codec`]. `field: Type as form` uses the functions `write` and `read` of the module `form`.
+/// Declares a struct with a [`Codec`]. `field: Type as form` encodes a field with `form::write` and `form::read`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! record {
@@ -67,7 +77,7 @@ macro_rules! record {
     };
 }
 
-/// Declares an enumeration with a [`Codec`]. The number of a variant is the first byte; its fields follow.
+/// Declares an enum with a [`Codec`]. The variant's tag is the first byte; its fields follow.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! tagged {
@@ -78,14 +88,14 @@ macro_rules! tagged {
                 $(#[$variant_attribute:meta])*
                 $variant:ident
                 $(($inner:ty $(as $inner_form:ident)?))?
-                $({ $($field:ident: $kind:ty $(as $form:ident)?),* $(,)? })?
+                $({ $($(#[$field_attribute:meta])* $field:ident: $kind:ty $(as $form:ident)?),* $(,)? })?
                 = $tag:literal,
             )*
         }
     ) => {
         $(#[$attribute])*
         $visible enum $name {
-            $($(#[$variant_attribute])* $variant $(($inner))? $({ $($field: $kind),* })?,)*
+            $($(#[$variant_attribute])* $variant $(($inner))? $({ $($(#[$field_attribute])* $field: $kind),* })?,)*
         }
 
         impl $crate::codec::Codec for $name {
@@ -140,7 +150,7 @@ macro_rules! read_field {
     };
 }
 
-/// `$name`, once for each type.
+/// Expands to `$name`. The unused `$kind` drives the repetition in the calling macro.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! binding {
@@ -154,14 +164,20 @@ pub use {binding, read_field, write_field};
 #[doc(inline)]
 pub use {record, tagged};
 
-/// Eight bytes, the highest first: identifiers that use all their bits.
+/// A fixed-width encoding for identifiers that use all 64 bits.
 pub mod fixed {
     use super::{Reader, Result, Writer};
 
+    /// Appends eight bytes, big endian.
     pub fn write(value: &u64, writer: &mut Writer) {
         writer.fixed(*value);
     }
 
+    /// Reads eight bytes, big endian.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is truncated.
     pub fn read(reader: &mut Reader) -> Result<u64> {
         reader.fixed()
     }
@@ -248,24 +264,27 @@ fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|_invalid| DecodeError("has text that is not UTF-8"))
 }
 
-/// Appends to a buffer.
+/// An encoder that appends to a buffer.
 #[derive(Default)]
 pub struct Writer(pub Vec<u8>);
 
 impl Writer {
+    /// Creates an empty writer with a preallocated buffer.
     pub fn with_capacity(bytes: usize) -> Self {
         Self(Vec::with_capacity(bytes))
     }
 
+    /// Appends one byte.
     pub fn byte(&mut self, value: u8) {
         self.0.push(value);
     }
 
+    /// Appends a boolean as the byte 0 or 1.
     pub fn flag(&mut self, value: bool) {
         self.0.push(u8::from(value));
     }
 
-    /// Seven bits a byte, the lowest first.
+    /// Appends an unsigned LEB128 varint.
     pub fn number(&mut self, value: u64) {
         let mut rest = value;
         while rest >= 0x80 {
@@ -275,24 +294,28 @@ impl Writer {
         self.0.push(rest as u8);
     }
 
-    /// See [`fixed`].
+    /// Appends eight bytes, big endian.
     pub fn fixed(&mut self, value: u64) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
+    /// Appends bytes without a length prefix.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
+    /// Appends length-prefixed bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
         self.raw(bytes);
     }
 
+    /// Appends a length-prefixed UTF-8 string.
     pub fn text(&mut self, text: &str) {
         self.bytes(text.as_bytes());
     }
 
+    /// Appends the item count, then each item.
     pub fn list<T>(&mut self, items: impl ExactSizeIterator<Item = T>, mut write: impl FnMut(&mut Self, T)) {
         self.number(items.len() as u64);
         for item in items {
@@ -300,6 +323,7 @@ impl Writer {
         }
     }
 
+    /// Appends a presence flag, then the value if there is one.
     pub fn option<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {
         self.flag(value.is_some());
         if let Some(value) = value {
@@ -308,7 +332,7 @@ impl Writer {
     }
 }
 
-/// Consumes a buffer from its start.
+/// A decoder that consumes a buffer from its start.
 pub struct Reader {
     rest: Bytes,
     /// Bytes consumed so far.
@@ -316,34 +340,50 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// Creates a reader that shares the memory of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
         Self { rest: bytes, at: 0 }
     }
 
+    /// Creates a reader over a copy of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self::new(Bytes::copy_from_slice(bytes))
     }
 
+    /// Returns whether all input has been consumed.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// Offset from the start of the buffer.
+    /// Returns the offset from the start of the buffer, in bytes.
     pub fn position(&self) -> usize {
         self.at
     }
 
-    /// A reader of length-prefixed bytes, whose positions count from the start of this reader's buffer.
+    /// Returns a reader of the next length-prefixed bytes. Its positions count from the start of the outer buffer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the length is malformed or exceeds the input.
     pub fn nested(&mut self) -> Result<Self> {
         let bytes = self.bytes()?;
         Ok(Self { at: self.at - bytes.len(), rest: bytes })
     }
 
-    /// Fails if bytes are left: a later version wrote a longer value.
+    /// Finishes decoding.
+    ///
+    /// # Errors
+    ///
+    /// Fails on trailing bytes, which a later version may have written.
     pub fn end(self) -> Result<()> {
-        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError("has bytes behind its end")) }
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError("has trailing bytes")) }
     }
 
+    /// Reads one byte.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the end of the input.
     pub fn byte(&mut self) -> Result<u8> {
         let byte = *self.rest.first().ok_or(DecodeError("ends too early"))?;
         bytes::Buf::advance(&mut self.rest, 1);
@@ -351,6 +391,11 @@ impl Reader {
         Ok(byte)
     }
 
+    /// Reads a boolean.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the next byte is 0 or 1.
     pub fn flag(&mut self) -> Result<bool> {
         match self.byte()? {
             0 => Ok(false),
@@ -359,6 +404,11 @@ impl Reader {
         }
     }
 
+    /// Reads an unsigned LEB128 varint.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the varint is truncated or exceeds 64 bits.
     pub fn number(&mut self) -> Result<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -375,29 +425,58 @@ impl Reader {
         Err(DecodeError("has a number above 64 bits"))
     }
 
-    /// A number that must fit a narrower type.
+    /// Reads a varint into a narrower integer type.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the varint is truncated or does not fit `T`.
     pub fn narrow<T: TryFrom<u64>>(&mut self) -> Result<T> {
         T::try_from(self.number()?).map_err(|_too_large| DecodeError("has a number above its type's range"))
     }
 
+    /// Reads eight bytes, big endian.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is truncated.
     pub fn fixed(&mut self) -> Result<u64> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
+    /// Reads `N` bytes without a length prefix.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is truncated.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let bytes = self.take(N)?;
         bytes[..].try_into().map_err(|_length| DecodeError("ends too early"))
     }
 
+    /// Reads length-prefixed bytes without copying them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the length is malformed or exceeds the input.
     pub fn bytes(&mut self) -> Result<Bytes> {
         let length = self.narrow()?;
         self.take(length)
     }
 
+    /// Reads a length-prefixed string.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the string is truncated or not UTF-8.
     pub fn text(&mut self) -> Result<String> {
         utf8(&self.bytes()?).map(str::to_owned)
     }
 
+    /// Reads an item count, then each item.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the count exceeds the input, or if `read` fails.
     pub fn list<T>(&mut self, mut read: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let length: usize = self.narrow()?;
         // An item has at least one byte, so this bounds what a corrupt length can allocate.
@@ -407,6 +486,11 @@ impl Reader {
         (0..length).map(|_| read(self)).collect()
     }
 
+    /// Reads a presence flag, then the value if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the flag is invalid, or if `read` fails.
     pub fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
         if self.flag()? { read(self).map(Some) } else { Ok(None) }
     }

@@ -9,28 +9,42 @@ use chrono_tz::Tz;
 
 use super::zone;
 
-/// A parsed expression.
+/// A parsed cron expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cron {
     minutes: u64,
     hours: u64,
     days: u64,
     months: u64,
-    /// Bit 0 is Sunday.
+    /// Bit set of weekdays; bit 0 is Sunday.
     weekdays: u64,
-    /// If both day fields are restricted, a match of either is enough, as in other crons.
+    /// Both day fields are restricted, so a match of either is enough, as in POSIX cron.
     either_day: bool,
     zone: Tz,
 }
 
+/// The reason why a cron expression was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CronError {
+    /// The expression is too long or does not have five fields. Holds the number of fields found.
     #[error("a schedule has five fields (minute hour day month weekday), found {0}")]
     Fields(usize),
+    /// A field is malformed or out of range.
     #[error("{field}: found {found:?}; allowed: {min} to {max}, *, lists, ranges and steps such as */5 or 1-5")]
-    Field { field: &'static str, found: String, min: u32, max: u32 },
+    Field {
+        /// Name of the field, such as `minute`.
+        field: &'static str,
+        /// Text of the field, truncated.
+        found: String,
+        /// Smallest allowed value.
+        min: u32,
+        /// Largest allowed value.
+        max: u32,
+    },
+    /// The time zone is unknown.
     #[error("found the time zone {0:?}; allowed: an IANA name such as Europe/Paris")]
     Zone(String),
+    /// The expression matches no date, such as 30 February.
     #[error("no day of any year matches: check the day and the month")]
     Never,
 }
@@ -57,13 +71,18 @@ const FIELDS: [CronField; 5] = [
 
 const ALL_HOURS: u64 = (1 << 24) - 1;
 
-/// Any 29 February on a given weekday is within 40 years.
+/// Search horizon in days: 29 February falls on any given weekday within 40 years.
 const DAYS_MAX: usize = 41 * 366;
 
-/// Longer expressions are rejected.
+/// Maximum length of an expression, in bytes.
 const LINE_BYTES_MAX: usize = 256;
 
 impl Cron {
+    /// Parses an expression in an IANA time zone, UTC by default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the expression is malformed or can never fire, or if the time zone is unknown.
     pub fn parse(line: &str, zone: Option<&str>) -> Result<Self, CronError> {
         let zone = match zone.map(str::trim).filter(|name| !name.is_empty()) {
             None => Tz::UTC,
@@ -94,7 +113,7 @@ impl Cron {
         if ever { Ok(cron) } else { Err(CronError::Never) }
     }
 
-    /// The first instant after `after`.
+    /// Returns the first scheduled instant after `after`.
     pub fn next(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let days = self.day_before(after).iter_days();
         days.take(DAYS_MAX)
@@ -102,7 +121,7 @@ impl Cron {
             .find_map(|day| self.instants(day).into_iter().find(|instant| *instant > after))
     }
 
-    /// The last instant after `after` and up to `upto`.
+    /// Returns the last scheduled instant in the range `(after, upto]`.
     pub fn last(&self, after: DateTime<Utc>, upto: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let (first, mut day) = (self.day_before(after), self.day_before(upto).checked_add_days(Days::new(2))?);
         while day >= first {
@@ -117,7 +136,7 @@ impl Cron {
         None
     }
 
-    /// Starts a day earlier, since a time zone may have skipped a whole day.
+    /// Returns the previous local day. Searches start there, since a time zone may have skipped a whole day.
     fn day_before(&self, instant: DateTime<Utc>) -> NaiveDate {
         let day = instant.with_timezone(&self.zone).date_naive();
         day.pred_opt().unwrap_or(day)
@@ -131,7 +150,7 @@ impl Cron {
         matches && bit(self.months, day.month())
     }
 
-    /// The instants of one local day, sorted and unique.
+    /// Returns the instants of one local day, sorted and unique.
     fn instants(&self, day: NaiveDate) -> Vec<DateTime<Utc>> {
         let hours = (0..24).filter(|hour| self.hours >> hour & 1 == 1);
         let times = hours.flat_map(|hour| {
@@ -166,7 +185,7 @@ impl CronField {
         text.split(',').try_fold(0, |set, part| Some(set | self.part(part)?)).ok_or_else(refused)
     }
 
-    /// `*`, `3` or `1-5`, with an optional step. `2/4` starts at 2, as in the original.
+    /// Parses `*`, `3` or `1-5`, with an optional step. `2/4` starts at 2, as in SlimFaas (.NET).
     fn part(&self, text: &str) -> Option<u64> {
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(number(step)?)),
@@ -194,7 +213,7 @@ impl CronField {
     }
 }
 
-/// Digits only: `str::parse` would accept `+5`.
+/// Parses digits only: `str::parse` would accept `+5`.
 fn number(text: &str) -> Option<u32> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }
@@ -223,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_lines() {
+    fn fires_at_the_scheduled_times() {
         let utc = |line: &str, after: &str, expected: &[&str]| check(line, "UTC", after, expected);
         utc(
             "*/20 * * * *",
@@ -234,7 +253,7 @@ mod tests {
         utc("30 4 1,15 * *", "2026-01-01T04:30:00Z", &["2026-01-15T04:30:00Z", "2026-02-01T04:30:00Z"]);
         utc("0 9 * * mon-FRI", "2026-01-02T10:00:00Z", &["2026-01-05T09:00:00Z"]);
         utc("0 0 * * 7", "2026-01-01T00:00:00Z", &["2026-01-04T00:00:00Z"]);
-        // Both restricted: either.
+        // With both day fields restricted, either one matches.
         utc("0 0 13 * 5", "2026-02-10T00:00:00Z", &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"]);
         utc("0 0 29 2 *", "2026-01-01T00:00:00Z", &["2028-02-29T00:00:00Z"]);
         utc("0 0 29 feb */7", "2096-03-01T00:00:00Z", &["2128-02-29T00:00:00Z"]);
@@ -268,7 +287,7 @@ mod tests {
         // 29 March 2026: 02:00 CET is 03:00 CEST, at 01:00 UTC.
         let days = ["2026-03-28T01:30:00Z", "2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"];
         check("30 2 * * *", "Europe/Paris", "2026-03-27T12:00:00Z", &days);
-        // Several that are skipped come as one.
+        // Several skipped minutes fire once.
         let one = ["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"];
         check("*/15 2 * * *", "Europe/Paris", "2026-03-28T12:00:00Z", &one);
     }
@@ -303,7 +322,7 @@ mod tests {
 
         /// `last` finds what stepping with `next` finds, in zones with and without odd days.
         #[test]
-        fn the_last_is_the_end_of_all_nexts(
+        fn last_agrees_with_repeated_next(
             line in lines(),
             zone in prop::sample::select(vec!["UTC", "Europe/Paris", "America/New_York", "Australia/Lord_Howe", "Pacific/Apia"]),
             begin in 0_i64..12 * 366 * 24 * 60,

@@ -1,6 +1,6 @@
-//! Frozen pods: what node agents report to the gateways, and the answer.
+//! Messages about frozen pods: the reports of node agents and the gateways' replies.
 //!
-//! Agents and gateways may have different versions, so both are JSON.
+//! Agents and gateways may run different versions, so both messages are JSON.
 
 use std::time::Duration;
 
@@ -9,54 +9,64 @@ use serde::{Deserialize, Serialize};
 /// A pod whose function may be frozen, as its node's agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodReport {
+    /// Namespace of the pod.
     pub namespace: String,
+    /// Name of the pod's function.
     pub function: String,
+    /// Name of the pod.
     pub pod: String,
+    /// Current freezer state of the pod.
     pub state: FreezeState,
 }
 
+/// The freezer state of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FreezeState {
+    /// The pod's processes are running.
     #[default]
     Awake,
-    /// Its containers are stopped, with their memory.
+    /// The pod's processes are stopped and keep their memory.
     Frozen,
-    /// Frozen, and its memory is in the node's swap space.
+    /// The pod is frozen, and its memory is in the node's swap space.
     PagedOut,
-    /// It cannot be frozen, for this reason.
+    /// The pod cannot be frozen, for this reason.
     Unfit(String),
 }
 
 impl FreezeState {
+    /// Returns whether the pod is frozen, paged out or not.
     pub fn is_frozen(&self) -> bool {
         matches!(self, Self::Frozen | Self::PagedOut)
     }
 }
 
-/// What agents may do with the pods of a function.
+/// The scaler's decision on freezing a function's pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MayFreeze {
-    /// Leave those frozen that are: since this gateway started, nothing has said that they are needed.
+    /// Frozen pods stay frozen: the function has not been needed since this gateway started.
     #[default]
     Keep,
+    /// The function is in use, so its pods must run.
     No,
+    /// The function is idle, so its pods may be frozen.
     Yes,
 }
 
-/// For an agent to notice a new pod.
+/// Grace period for an agent to report a new pod.
 pub const REPORT_GRACE: Duration = Duration::from_secs(10);
 
-/// For each reported pod, whether it may be frozen now.
+/// The reply to an agent: for each reported pod, whether it may be frozen now.
 pub type FreezeAnswer = Vec<bool>;
 
-/// The pods of a function at one moment.
+/// A summary of the freezer states of a function's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrozenPods {
+    /// Ready pods that are frozen.
     pub frozen: u32,
-    /// Ready pods of which no agent says anything, although it had the time.
+    /// Ready pods that no agent has reported within [`REPORT_GRACE`].
     pub unreported: u32,
     /// Ready pods that are too new for a report.
     pub awaited: u32,
-    /// Why ready pods cannot be frozen.
+    /// Reason why ready pods cannot be frozen.
     pub obstacle: Option<String>,
 }

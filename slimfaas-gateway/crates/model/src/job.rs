@@ -15,14 +15,15 @@ pub const ENVIRONMENTS_WHITELIST: &str = "SlimFaas/JobEnvironmentsWhitelist";
 /// The definition of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSpec {
-    /// Empty: each run must specify one.
+    /// Default container image. If it is empty, each run must specify one.
     pub image: String,
-    /// Patterns with `*` of further images that runs may use.
+    /// Further images that runs may use, as patterns with `*`.
     pub images_whitelist: Vec<String>,
-    /// The default, and the maximum that a run may request.
+    /// Default resources, which are also the maximum that a run may request.
     pub resources: Resources,
     /// Functions and other workloads that must be ready before a run starts.
     pub depends_on: Vec<String>,
+    /// Environment variables of every run.
     pub environments: Vec<EnvVar>,
     /// Names of variables that external callers may set.
     pub environments_whitelist: Vec<String>,
@@ -31,17 +32,20 @@ pub struct JobSpec {
     pub last_option: Option<String>,
     /// Retries of a failed run.
     pub backoff_limit: u32,
+    /// Callers that may start runs.
     pub visibility: Visibility,
-    /// Concurrent runs.
-    pub parallel: u32,
-    /// How long a finished run and its pod are kept.
+    /// Maximum number of concurrent runs.
+    pub concurrency: u32,
+    /// Retention of a finished run and its pod, in seconds.
     pub ttl_seconds: u32,
+    /// Restart policy of the run's pods.
     pub restart_policy: RestartPolicy,
+    /// Cron schedules that are part of the definition.
     pub schedules: Vec<ConfiguredSchedule>,
 }
 
 impl Default for JobSpec {
-    /// The original's (reference §4.9).
+    /// Returns the defaults of SlimFaas (.NET).
     fn default() -> Self {
         let quantities = || {
             let list = [("cpu", "100m"), ("memory", "100Mi")];
@@ -57,7 +61,7 @@ impl Default for JobSpec {
             last_option: None,
             backoff_limit: 1,
             visibility: Visibility::Private,
-            parallel: 1,
+            concurrency: 1,
             ttl_seconds: 60,
             restart_policy: RestartPolicy::Never,
             schedules: Vec::new(),
@@ -65,17 +69,19 @@ impl Default for JobSpec {
     }
 }
 
-/// The last word of a command, if it is an option that may take a value.
+/// Returns the last word of a command, if it is an option that may take a value.
 pub fn last_option(command: &[String]) -> Option<String> {
     command.last().filter(|word| word.starts_with('-') && *word != "--").cloned()
 }
 
-/// Quantities as Kubernetes writes them, by the resource's name.
+/// Container resources, as Kubernetes quantities by resource name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Resources {
+    /// Amounts that the scheduler reserves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "or_default")]
     pub requests: BTreeMap<String, String>,
+    /// Amounts that the container may not exceed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "or_default")]
     pub limits: BTreeMap<String, String>,
 }
@@ -84,21 +90,27 @@ pub struct Resources {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EnvVar {
+    /// Name of the variable.
     pub name: String,
+    /// Literal value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
+    /// Reference to a key of a Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<KeyRef>,
+    /// Reference to a key of a ConfigMap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_map_ref: Option<KeyRef>,
+    /// Reference to a field of the pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field_ref: Option<FieldRef>,
+    /// Reference to a container's resource request or limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_field_ref: Option<ResourceFieldRef>,
 }
 
 impl EnvVar {
-    /// The number of values and references; one is valid.
+    /// Counts the values and references that are set. A valid variable has one.
     pub fn sources(&self) -> usize {
         let used = [
             self.value.is_some(),
@@ -110,43 +122,56 @@ impl EnvVar {
         used.into_iter().filter(|used| *used).count()
     }
 
+    /// Returns whether Kubernetes resolves the value.
     pub fn is_reference(&self) -> bool {
         self.value.is_none() && self.sources() > 0
     }
 }
 
+/// A key of a Secret or ConfigMap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KeyRef {
+    /// Name of the Secret or ConfigMap.
     pub name: String,
+    /// Key within the object's data.
     pub key: String,
 }
 
+/// A pod field, exposed through the downward API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct FieldRef {
+    /// Path of the field, such as `metadata.name`.
     pub field_path: String,
 }
 
+/// A container's resource request or limit, exposed through the downward API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ResourceFieldRef {
+    /// Name of the container; defaults to the one with the variable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_name: Option<String>,
+    /// Selected resource, such as `limits.cpu`.
     pub resource: String,
+    /// Unit of the exposed value, such as `1Mi`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub divisor: Option<String>,
 }
 
+/// The Kubernetes restart policy of a run's pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartPolicy {
     /// Each attempt has a pod of its own.
     #[default]
     Never,
+    /// A failed container restarts in the same pod.
     OnFailure,
 }
 
 impl RestartPolicy {
+    /// Returns the value of the pod's `restartPolicy`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Never => "Never",
@@ -155,24 +180,32 @@ impl RestartPolicy {
     }
 }
 
-/// The body of `POST /job/{name}`, with the original's field names.
+/// The body of `POST /job/{name}`, with the field names of SlimFaas (.NET). The job's definition supplies the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunRequest {
+    /// Container arguments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub args: Option<Vec<String>>,
+    /// Container image, which the job must allow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// Maximum retries after a failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backoff_limit: Option<u32>,
+    /// Retention of the finished run, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_seconds_after_finished: Option<u32>,
+    /// Restart policy of the run's pods.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart_policy: Option<RestartPolicy>,
+    /// Container resources, at most those of the job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
+    /// Additional environment variables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub environments: Option<Vec<EnvVar>>,
+    /// Workloads that must be ready before the run starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub depends_on: Option<Vec<String>>,
 }
@@ -181,11 +214,12 @@ pub struct RunRequest {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ScheduleRequest {
-    /// Five fields.
+    /// Cron expression with five fields.
     pub schedule: String,
-    /// An IANA name; UTC by default.
+    /// IANA time zone; UTC by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
+    /// Parameters of each scheduled run.
     #[serde(flatten)]
     pub run: RunRequest,
 }
@@ -193,8 +227,9 @@ pub struct ScheduleRequest {
 /// A schedule of a job's definition.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConfiguredSchedule {
-    /// Derived from the content.
+    /// UUID derived from the job name and the schedule's content.
     pub id: [u8; 16],
+    /// Cron expression and run parameters.
     pub request: ScheduleRequest,
 }
 
@@ -202,30 +237,42 @@ pub struct ConfiguredSchedule {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunSpec {
-    /// Empty if the cluster does not use images.
+    /// Container image; empty if the cluster does not use images.
     pub image: String,
+    /// Container arguments; `None` keeps the default ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub args: Option<Vec<String>>,
+    /// Environment variables of the job and of the request.
     pub environments: Vec<EnvVar>,
+    /// Container resources.
     pub resources: Resources,
+    /// Workloads that must be ready before the run starts.
     pub depends_on: Vec<String>,
+    /// Maximum retries after a failure.
     pub backoff_limit: u32,
+    /// Retention of the finished run, in seconds.
     pub ttl_seconds: u32,
+    /// Restart policy of the run's pods.
     pub restart_policy: RestartPolicy,
 }
 
 /// The state of a run in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunState {
+    /// The run exists, but its container has not started.
     Pending,
+    /// The run's container is running.
     Running,
+    /// The image cannot be pulled; the cluster retries.
     ImagePullBackOff,
+    /// The run completed successfully.
     Succeeded,
-    /// With a reason for the user.
+    /// The run failed, for this user-facing reason.
     Failed(String),
 }
 
 impl RunState {
+    /// Returns the name used in API responses.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Pending => "Pending",
@@ -236,17 +283,18 @@ impl RunState {
         }
     }
 
+    /// Returns whether the state is terminal.
     pub fn is_over(&self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed(_))
     }
 }
 
-/// .NET's ticks: units of 100 ns since the year 1.
+/// Converts Unix milliseconds to .NET ticks: units of 100 ns since the year 1.
 pub fn ticks(unix_ms: u64) -> u64 {
     unix_ms.saturating_mul(TICKS_PER_MS).saturating_add(EPOCH_TICKS)
 }
 
-/// Milliseconds since 1970; earlier times count as 1970.
+/// Converts .NET ticks to Unix milliseconds, saturating at 1970.
 pub fn millis_of_ticks(ticks: u64) -> u64 {
     ticks.saturating_sub(EPOCH_TICKS) / TICKS_PER_MS
 }
@@ -254,7 +302,7 @@ pub fn millis_of_ticks(ticks: u64) -> u64 {
 const TICKS_PER_MS: u64 = 10_000;
 const EPOCH_TICKS: u64 = 621_355_968_000_000_000;
 
-/// `null` counts as absent.
+/// Deserializes `null` as the default value.
 fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,

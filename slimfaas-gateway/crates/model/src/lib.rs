@@ -1,5 +1,13 @@
-//! Value types shared by every other module. No I/O, no clock, no lock.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//! Value types shared by all SlimFaas crates, without I/O, clocks or locks. Pure.
+//!
+//! Start with [`function`] and [`spec`], which identify and configure a function. The other modules are, by topic:
+//!
+//! - access control: [`caller`], [`visibility`], [`path`], [`identity`];
+//! - queue and jobs: [`id`], [`request`], [`job`], [`cron`], and their binary encoding in [`codec`];
+//! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
+//! - networking: [`address`], [`network`], [`peer`];
+//! - status and metrics: [`problem`], [`stats`].
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod address;
 pub mod autoscaler;

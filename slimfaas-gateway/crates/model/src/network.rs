@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
+/// An IP network in CIDR notation, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct IpNetwork {
     address: IpAddr,
@@ -12,12 +13,13 @@ pub struct IpNetwork {
     prefix: u8,
 }
 
+/// The text is neither an IP address nor a CIDR network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("is neither an IP address nor a network such as 10.0.0.0/8")]
 pub struct NotANetwork;
 
 impl IpNetwork {
-    /// IPv4-mapped IPv6 addresses (`::ffff:10.0.0.7`) count as IPv4.
+    /// Returns whether the network contains `address`. IPv4-mapped IPv6 addresses (`::ffff:10.0.0.7`) count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let differing = match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),

@@ -11,14 +11,14 @@ use super::percent;
 /// A path prefix that matches whole segments: `/admin` covers `/admin` and `/admin/x`, not `/administrator`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathPrefix {
-    /// As written, without dot segments and trailing slashes; empty for `/`.
+    /// The prefix as written, without dot segments and trailing slashes; empty for `/`.
     text: String,
-    /// Decoded and case-folded like [`RequestPath::names`].
+    /// The prefix, decoded and case-folded like [`RequestPath::names`].
     names: String,
 }
 
 impl PathPrefix {
-    /// From an annotation's text, with or without the leading slash. The empty prefix and `/` cover every path.
+    /// Parses a prefix, with or without the leading slash. The empty prefix and `/` cover every path.
     pub fn new(text: &str) -> Self {
         let names = resolve(&String::from_utf8_lossy(&decode(text)));
         Self { text: resolve(text), names: fold(names) }
@@ -35,24 +35,26 @@ impl std::fmt::Display for PathPrefix {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestPath<'a> {
     raw: &'a str,
-    /// Without anything that some servers ignore; compared without case. `None`: servers could resolve it to any path.
+    /// The path without the parts that some servers ignore, for case-insensitive comparison. `None`: servers could
+    /// resolve it to any path.
     names: Option<Cow<'a, str>>,
 }
 
 impl<'a> RequestPath<'a> {
+    /// The path `/`.
     pub const ROOT: Self = Self::plain("/");
 
-    /// `path` starts with a slash and has no query. Takes linear time.
+    /// Parses a path that starts with a slash and has no query, in linear time.
     pub fn new(path: &'a str) -> Self {
         if is_plain(path) { Self::plain(path) } else { Self { raw: path, names: names_of(path).map(Cow::Owned) } }
     }
 
-    /// A path for which [`is_plain`] holds, or which ends one.
+    /// Wraps a path for which [`is_plain`] holds, or a suffix of one, without parsing it.
     pub const fn plain(path: &'a str) -> Self {
         Self { raw: path, names: Some(Cow::Borrowed(path)) }
     }
 
-    /// Whether any server could resolve this path below `prefix`.
+    /// Returns whether any server could resolve this path below `prefix`.
     pub fn may_be_below(&self, prefix: &PathPrefix) -> bool {
         self.names.as_ref().is_none_or(|names| {
             let (start, rest) = names.as_bytes().split_at_checked(prefix.names.len()).unwrap_or_default();
@@ -60,14 +62,14 @@ impl<'a> RequestPath<'a> {
         })
     }
 
-    /// Whether every server resolves this path below `prefix`.
+    /// Returns whether every server resolves this path below `prefix`.
     pub fn is_below(&self, prefix: &PathPrefix) -> bool {
         let rest = self.raw.strip_prefix(&prefix.text);
         self.names.is_some() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 }
 
-/// Whether a server or a proxy could resolve `path` to one that leaves its first `root` segments. Plain paths do not.
+/// Returns whether a server or a proxy could resolve `path` outside its first `root` segments. Plain paths do not.
 pub fn climbs_above(root: usize, path: &str) -> bool {
     let mut depth = 0;
     decode(path).split(|byte| *byte == b'/').any(|segment| {
@@ -85,7 +87,7 @@ pub fn climbs_above(root: usize, path: &str) -> bool {
     })
 }
 
-/// Whether all servers resolve the path to what is written, except for upper and lower case.
+/// Returns whether all servers resolve the path to what is written, except for upper and lower case.
 pub fn is_plain(path: &str) -> bool {
     let bytes = path.as_bytes();
     // Without early exits, so that the compiler can vectorize both loops.
@@ -94,12 +96,12 @@ pub fn is_plain(path: &str) -> bool {
     !pairs.fold(has_special, |found, pair| found | matches!(pair, (b'/', b'/' | b'.')))
 }
 
-/// After these bytes some servers see a parameter (`;`), or the end of the path once it is decoded.
+/// Returns whether some servers treat this byte as the start of a parameter (`;`) or the end of the decoded path.
 fn ends_name(byte: &u8) -> bool {
     matches!(byte, b';' | b'?' | b'#' | b'\0')
 }
 
-/// See [`RequestPath::names`].
+/// Computes [`RequestPath::names`].
 fn names_of(path: &str) -> Option<String> {
     // Servers differ in how they treat invalid encodings.
     percent::decode(path)?;
@@ -148,7 +150,7 @@ fn decode(path: &str) -> Vec<u8> {
     decoded
 }
 
-/// A rule's path without empty and dot segments; empty for the root.
+/// Returns a rule's path without empty and dot segments; empty for the root.
 fn resolve(path: &str) -> String {
     let mut names = Vec::new();
     for name in path.split(['/', '\\']) {
@@ -173,7 +175,7 @@ fn fold(names: String) -> String {
 mod tests {
     use super::*;
 
-    /// `expected`: whether any server, and whether every server, resolves `path` below `prefix`.
+    /// Checks whether any server, and whether every server, resolves `path` below `prefix`.
     #[track_caller]
     fn check(prefix: &str, path: &str, expected: (bool, bool)) {
         let (prefix, path) = (PathPrefix::new(prefix), RequestPath::new(path));

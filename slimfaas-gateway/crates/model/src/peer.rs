@@ -1,4 +1,4 @@
-//! The other gateways.
+//! Peers: the other gateways of the same installation.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,11 +11,11 @@ pub const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED
 /// Another gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Does not change at a restart.
+    /// Name of the gateway, stable across restarts.
     pub name: Arc<str>,
-    /// Of its peer port, or [`NOWHERE`].
+    /// Address of the peer port, or [`NOWHERE`].
     pub address: SocketAddr,
-    /// It serves requests.
+    /// The peer is ready to serve requests.
     pub ready: bool,
 }
 
@@ -24,18 +24,18 @@ pub struct Peer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredNodes {
     names: Option<Arc<BTreeSet<Arc<str>>>>,
-    /// Some of the present gateways are successors of others. One that does not run now may have a store.
+    /// Some current gateways replace earlier ones, so a gateway that is not running may already have a store.
     pub have_run: bool,
 }
 
 impl DesiredNodes {
-    /// An empty list counts as unknown: at least one gateway has to keep the store.
+    /// Creates the set from gateway names. An empty list counts as unknown: at least one gateway has to keep the store.
     pub fn named(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         let names: BTreeSet<Arc<str>> = names.into_iter().collect();
         Self { names: (!names.is_empty()).then(|| Arc::new(names)), have_run: false }
     }
 
-    /// Whether a gateway was removed permanently.
+    /// Returns whether a gateway was removed permanently.
     pub fn exclude(&self, name: &str) -> bool {
         self.names.as_ref().is_some_and(|names| !names.contains(name))
     }

@@ -8,11 +8,12 @@ use std::fmt;
 pub struct Problem {
     /// The annotation, option or key.
     pub key: String,
-    /// What is wrong, and which value is used instead.
+    /// Description of the error and of the fallback value.
     pub message: String,
 }
 
 impl Problem {
+    /// Creates a problem with the annotation, option or field `key`.
     pub fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self { key: key.into(), message: message.into() }
     }

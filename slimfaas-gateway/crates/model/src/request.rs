@@ -1,46 +1,54 @@
-//! The HTTP request of an element, as the caller sent it. It is opaque to the state machine.
+//! The HTTP message of a queued request, as the caller sent it. It is opaque to the state machine.
 
 use bytes::Bytes;
 
 use crate::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
 
-/// First byte of the encoded form.
+/// Format version, written as the first byte.
 const FORMAT: u8 = 1;
 
 record! {
+    /// The method, target, headers and body of a queued request.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct StoredRequest {
+    pub struct RequestPayload {
+        /// HTTP method.
         pub method: String,
+        /// Request target to send to the function.
         pub path_and_query: String,
-        /// In the order of arrival; names may repeat.
+        /// Headers in the order of arrival; names may repeat.
         pub headers: Vec<(String, Bytes)>,
+        /// The body, or a reference to its file.
         pub body: QueuedBody,
     }
 }
 
 tagged! {
+    /// The body of a queued request.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum QueuedBody {
+        /// The body is stored in the Raft log.
         Inline(Bytes) = 0,
-        /// In a file beside the log, on each node.
+        /// The body is stored in a file beside the log, on each gateway.
         File(BodyFile) = 1,
     }
 }
 
 record! {
-    /// A body that is too large for the log. Its file is named after the element, so no two elements share one.
+    /// A body that is too large for the log. Its file is named after the request id, so requests never share one.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct BodyFile {
         /// SHA-256 of its content.
         pub digest: [u8; 32],
+        /// Size of the body, in bytes.
         pub bytes: u64,
     }
 }
 
-/// The encoded form of a [`StoredRequest`] up to its body.
-pub struct StoredHead(Writer);
+/// The encoded form of a [`RequestPayload`] up to its body.
+pub struct PayloadHead(Writer);
 
-impl StoredHead {
+impl PayloadHead {
+    /// Encodes the request line and the headers.
     pub fn new(method: &str, path_and_query: &str, headers: &[(&str, &[u8])]) -> Self {
         let mut writer = Writer::with_capacity(512);
         writer.byte(FORMAT);
@@ -53,6 +61,7 @@ impl StoredHead {
         Self(writer)
     }
 
+    /// Appends the body and returns the encoded request.
     pub fn with_body(self, body: &QueuedBody) -> Bytes {
         let Self(mut writer) = self;
         if let QueuedBody::Inline(bytes) = body {
@@ -63,8 +72,12 @@ impl StoredHead {
     }
 }
 
-impl StoredRequest {
-    /// The body of the result shares the memory of `bytes`.
+impl RequestPayload {
+    /// Decodes a request. Its body shares the memory of `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the format version is unknown or the input is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes);
         if reader.byte()? != FORMAT {

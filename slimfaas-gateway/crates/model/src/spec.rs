@@ -8,50 +8,67 @@ use http::Uri;
 use crate::schedule::Schedule;
 use crate::visibility::{DirectAccess, EventSubscription, PathRule, Trust, Visibility};
 
+/// The configuration of one function. `docs/annotations.md` describes each setting.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunctionSpec {
-    /// Replicas without calls.
+    /// Replicas that keep running while the function is idle.
     pub replicas_min: u32,
     /// Replicas after waking from zero. Dependents wait for as many.
     pub replicas_at_start: u32,
     /// Time without a call after which the function returns to `replicas_min`.
     pub idle_timeout: Duration,
-    /// Time for which pods that are not needed stay, frozen. `None`: they are not frozen.
+    /// Time for which idle pods are kept frozen. `None` disables freezing.
     pub freeze_for: Option<Duration>,
-    pub parallel: ParallelLimits,
+    /// Limits on requests in flight, across all gateways.
+    pub concurrency: ConcurrencyLimits,
     /// A call to any function counts as a call to this one.
     pub wakes_with_any: bool,
+    /// Dependencies that must be ready before the function wakes.
     pub depends_on: Vec<Dependency>,
+    /// Events that the function receives.
     pub subscribe_events: Vec<EventSubscription>,
     /// Events wake the function from zero.
     pub wake_on_event: bool,
+    /// Visibility of paths and events without a rule of their own.
     pub default_visibility: Visibility,
+    /// Visibility by path prefix; the first match wins.
     pub path_rules: Vec<PathRule>,
     /// Workloads whose calls to this function count as external.
     pub excluded_callers: BTreeSet<String>,
+    /// Trust level of the function's outgoing calls.
     pub trust: Trust,
+    /// Policy for connections that bypass the gateway.
     pub direct_access: DirectAccess,
+    /// Timeout and retries of synchronous calls.
     pub sync_calls: CallPolicy,
+    /// Timeout and retries of queued requests.
     pub async_calls: CallPolicy,
+    /// Timeout and retries of event deliveries.
     pub publish_calls: CallPolicy,
+    /// Wake-ups and idle timeouts by time of day.
     pub schedule: Option<Schedule>,
+    /// Autoscaling by demand or by metrics.
     pub scale: Option<ScaleSpec>,
+    /// Scrape settings for the pods' metrics.
     pub metrics: PodMetrics,
+    /// HTTP version that the pods speak.
     pub protocol: UpstreamProtocol,
     /// Protocols besides WebSocket that clients may upgrade a connection to.
     pub upgrade_protocols: Vec<String>,
+    /// Location of the function's OpenAPI document.
     pub api_document: ApiDocumentPath,
 }
 
-/// Replicas that clients can make the gateway ask for, where the owner says nothing.
+/// Default replica limit for scaling by demand.
 const BY_DEMAND_MAX: u32 = 10;
 
 impl FunctionSpec {
+    /// Returns whether the function scales by metrics.
     pub fn has_triggers(&self) -> bool {
         self.scale.as_ref().is_some_and(|scale| !scale.triggers.is_empty())
     }
 
-    /// The most replicas that the demand rule may ask for; `None`: the owner has not asked for the rule.
+    /// Returns the replica limit for scaling by demand, or `None` if that is disabled.
     pub fn scales_by_demand(&self) -> Option<u32> {
         let scale = self.scale.as_ref().filter(|scale| scale.by_demand || scale.triggers.is_empty())?;
         Some(scale.replicas_max.unwrap_or(BY_DEMAND_MAX))
@@ -59,14 +76,14 @@ impl FunctionSpec {
 }
 
 impl Default for FunctionSpec {
-    /// The defaults of the original (reference §2.2).
+    /// Returns the defaults of SlimFaas (.NET).
     fn default() -> Self {
         Self {
             replicas_min: 0,
             replicas_at_start: 1,
             idle_timeout: Duration::from_secs(300),
             freeze_for: None,
-            parallel: ParallelLimits::default(),
+            concurrency: ConcurrencyLimits::default(),
             wakes_with_any: false,
             depends_on: Vec::new(),
             subscribe_events: Vec::new(),
@@ -89,10 +106,12 @@ impl Default for FunctionSpec {
     }
 }
 
-/// Concurrent requests. `None`: not configured (synchronous: no limit, asynchronous: 10).
+/// Limits on concurrent requests. `None` means no limit for synchronous calls, and 10 for asynchronous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct ParallelLimits {
+pub struct ConcurrencyLimits {
+    /// Maximum requests in flight to all pods together.
     pub per_function: Option<u32>,
+    /// Maximum requests in flight to one pod.
     pub per_pod: Option<u32>,
 }
 
@@ -108,7 +127,7 @@ pub enum Dependency {
 /// Timeout and retries of one kind of call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallPolicy {
-    /// Until the response's headers.
+    /// Maximum wait for the response headers.
     pub http_timeout: Duration,
     /// The delay before each retry.
     pub retry_delays: Vec<Duration>,
@@ -121,6 +140,7 @@ impl CallPolicy {
         Self { http_timeout: Duration::from_secs(120), retry_delays: Vec::new(), retry_statuses: Vec::new() }
     }
 
+    /// Returns the default policy for queued requests and events.
     pub fn queued_default() -> Self {
         Self {
             http_timeout: Duration::from_secs(120),
@@ -133,54 +153,65 @@ impl CallPolicy {
 /// The function's protocol. Cleartext connections cannot negotiate it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum UpstreamProtocol {
+    /// HTTP/1.1.
     #[default]
     Http1,
     /// HTTP/2 with prior knowledge, as in gRPC servers.
     H2c,
 }
 
-/// Where a function serves its OpenAPI document.
+/// The location of a function's OpenAPI document.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ApiDocumentPath {
-    /// At one of the paths that frameworks use.
+    /// The gateway tries the default paths of common frameworks.
     #[default]
     Usual,
-    /// Starts with a slash.
+    /// The document is at this path, which starts with a slash.
     At(String),
+    /// The function has no document.
     Nowhere,
 }
 
-/// `SlimFaas/Scale`: scaling by metrics (reference §4.7).
+/// The autoscaling settings from `SlimFaas/Scale`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScaleSpec {
+    /// Upper bound on replicas (`ReplicaMax`).
     pub replicas_max: Option<u32>,
-    /// `Demand`; without triggers the demand rule applies anyway.
+    /// Enables scaling by demand in addition to triggers. Without triggers it is always enabled.
     pub by_demand: bool,
     /// Triggers with a source may start the function.
     pub from_zero: bool,
+    /// Scrape interval; `None` uses the gateway's default.
     pub scrape_interval: Option<Duration>,
+    /// External metrics endpoints that triggers may query.
     pub sources: Vec<ScaleSource>,
+    /// Queries whose results determine the replica count.
     pub triggers: Vec<ScaleTrigger>,
+    /// Limits on scaling up.
     pub scale_up: ScaleBehavior,
+    /// Limits on scaling down.
     pub scale_down: ScaleBehavior,
 }
 
-/// Metrics that are not those of the function's pods.
+/// A metrics endpoint other than the function's pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScaleSource {
+    /// Name by which triggers refer to the source.
     pub name: String,
-    /// Serves the Prometheus text format.
+    /// URL that serves the Prometheus text format.
     pub url: Uri,
 }
 
-/// Where pods serve metrics: `prometheus.io/…`.
+/// Scrape settings from the `prometheus.io/…` annotations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodMetrics {
+    /// Scraping is enabled.
     pub is_on: bool,
-    /// `None`: the port that requests go to.
+    /// Metrics port; `None` uses the port that serves requests.
     pub port: Option<u16>,
-    /// Starts with a slash.
+    /// Metrics path, starting with a slash.
     pub path: String,
+    /// The metrics endpoint uses TLS.
     pub is_https: bool,
 }
 
@@ -190,37 +221,55 @@ impl Default for PodMetrics {
     }
 }
 
+/// A PromQL query and its target value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScaleTrigger {
-    /// Of [`ScaleSpec::sources`]; `None`: the function's pods, and its queue.
+    /// Name of an entry in [`ScaleSpec::sources`]; `None` queries the function's pods and its queue.
     pub source: Option<String>,
+    /// Method of comparing the result with the threshold.
     pub metric_type: MetricType,
+    /// Display name in the status.
     pub metric_name: String,
+    /// PromQL expression.
     pub query: String,
+    /// Target value of the query.
     pub threshold: f64,
 }
 
+/// The target type of a trigger, named as in a HorizontalPodAutoscaler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricType {
+    /// The threshold is a target per replica.
     AverageValue,
+    /// The threshold is a target for the result itself.
     Value,
 }
 
+/// Limits on scaling in one direction, as in a HorizontalPodAutoscaler's `behavior`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScaleBehavior {
+    /// Stabilization window, over which past recommendations are considered.
     pub stabilization: Duration,
+    /// Rate limits on replica changes.
     pub policies: Vec<ScalePolicy>,
 }
 
+/// A rate limit on replica changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScalePolicy {
+    /// Unit of `value`.
     pub kind: PolicyKind,
+    /// Maximum change per period.
     pub value: u32,
+    /// Time window that the limit applies to.
     pub period: Duration,
 }
 
+/// The unit of a [`ScalePolicy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PolicyKind {
+    /// A percentage of the replicas.
     Percent,
+    /// An absolute number of pods.
     Pods,
 }

@@ -1,4 +1,4 @@
-//! Counters that all cores update without locks, and values that metrics show.
+//! Lock-free counters shared by all cores, and the values that are exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,12 +18,13 @@ pub const BUCKETS_MICROS: [u64; 19] = {
 /// A histogram of durations.
 #[derive(Debug, Default)]
 pub struct Durations {
-    /// The last one has no upper bound. Not cumulative.
+    /// Non-cumulative counts. The last bucket has no upper bound.
     buckets: [AtomicU64; BUCKETS_MICROS.len() + 1],
     sum_micros: AtomicU64,
 }
 
 impl Durations {
+    /// Records one observation.
     pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKETS_MICROS.partition_point(|bound| *bound < micros);
@@ -31,11 +32,12 @@ impl Durations {
         self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
+    /// Returns whether the histogram has no observations.
     pub fn is_empty(&self) -> bool {
         self.buckets.iter().all(|count| count.load(Ordering::Relaxed) == 0)
     }
 
-    /// Counts per bucket (the last one unbounded) and the sum in seconds.
+    /// Returns the count of each bucket (the last one is unbounded) and the sum in seconds.
     pub fn read(&self) -> (Vec<u64>, f64) {
         let counts = self.buckets.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         (counts, Duration::from_micros(self.sum_micros.load(Ordering::Relaxed)).as_secs_f64())
@@ -50,28 +52,29 @@ pub const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 pub struct StatusCounts([AtomicU64; STATUS_CLASSES.len()]);
 
 impl StatusCounts {
+    /// Counts one response with this HTTP status.
     pub fn count(&self, status: u16) {
         let class = usize::from(status / 100).clamp(1, STATUS_CLASSES.len());
         self.0[class - 1].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// In the order of [`STATUS_CLASSES`].
+    /// Returns the counts in the order of [`STATUS_CLASSES`].
     pub fn read(&self) -> [u64; STATUS_CLASSES.len()] {
         std::array::from_fn(|i| self.0[i].load(Ordering::Relaxed))
     }
 }
 
-/// What a function did in its slots since a process started.
+/// Cumulative load of a function since a gateway started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
-    /// Calls that ended.
+    /// Completed calls.
     pub ended: u64,
     /// Milliseconds that calls held slots, those in flight included.
     pub busy_millis: u64,
 }
 
 impl Work {
-    /// What was added since `former`.
+    /// Returns the increase since `former`.
     pub fn since(self, former: Self) -> Self {
         Self {
             ended: self.ended.saturating_sub(former.ended),
@@ -80,75 +83,104 @@ impl Work {
     }
 }
 
-/// Asynchronous calls on this node.
+/// Statistics of asynchronous calls on this gateway.
 #[derive(Debug, Default)]
 pub struct AsyncStats {
-    /// From the end of the request body until the request was on the disks of a majority.
+    /// Time from the end of the request body until a quorum has persisted the request.
     pub stored: Durations,
-    /// From then to the start of its first attempt.
+    /// Time from the commit of a request to its first attempt.
     pub waited: Durations,
+    /// Duration of delivery attempts.
     pub attempts: Durations,
-    /// Of attempts with a response.
+    /// Attempts that received a response, by status class.
     pub statuses: StatusCounts,
+    /// Attempts that timed out.
     pub timed_out: AtomicU64,
+    /// Attempts that failed without a response, other than by timeout.
     pub failed: AtomicU64,
-    /// Returned, so that another node makes the attempt.
+    /// Attempts that were released unsent, so that a peer makes them.
     pub unsent: AtomicU64,
 }
 
-/// The queue of one function, and totals.
+/// Queue depths and cumulative counters of one function.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueDepths {
+    /// Name of the function.
     pub function: String,
+    /// Namespace of the function.
     pub namespace: String,
+    /// Requests that are ready for delivery.
     pub ready: u64,
+    /// Requests with an attempt in flight.
     pub running: u64,
-    /// Answered with 202, not called back yet.
+    /// Requests that the function accepted with 202 and whose callback is pending.
     pub accepted: u64,
-    /// Between two attempts.
+    /// Requests that wait for a retry.
     pub waiting: u64,
+    /// Dead letters.
     pub dead: u64,
+    /// Total requests enqueued.
     pub enqueued: u64,
+    /// Total requests rejected.
     pub refused: u64,
+    /// Total requests delivered successfully.
     pub succeeded: u64,
+    /// Total attempts that failed.
     pub failed_attempts: u64,
 }
 
-/// The state of this node's store.
+/// The state of this gateway's Raft store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreState {
+    /// This gateway is the Raft leader.
     pub leads: bool,
+    /// Current Raft term.
     pub term: u64,
+    /// Index of the last log entry.
     pub last_log: u64,
+    /// Index of the last entry applied to the state machine.
     pub last_applied: u64,
+    /// Number of voters in the membership.
     pub voters: u64,
+    /// This gateway is a voter.
     pub votes: bool,
+    /// Total disk syncs.
     pub syncs: u64,
+    /// Total time spent in disk syncs.
     pub sync_time: Duration,
+    /// Total commands applied.
     pub commands: u64,
-    /// How far this node's clock is ahead of the log's time.
+    /// Seconds by which this gateway's clock is ahead of the log's time.
     pub clock_offset_secs: i64,
 }
 
-/// Request bodies in files on this node.
+/// Statistics of the body files on this gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BodyState {
+    /// Number of body files.
     pub files: u64,
+    /// Size of all body files, in bytes.
     pub bytes: u64,
-    /// Bodies of queued requests that this node lacks.
+    /// Bodies of queued requests that this gateway lacks.
     pub missing: u64,
+    /// Total bodies stored.
     pub stored: u64,
     /// Failed uploads by reason.
     pub refused: Vec<(&'static str, u64)>,
+    /// Total bodies restored from a peer.
     pub repaired: u64,
+    /// Total body files found corrupt.
     pub corrupt: u64,
+    /// Total unreferenced body files deleted.
     pub swept: u64,
 }
 
 /// The state of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BudgetState {
+    /// Amount currently granted, in the budget's unit.
     pub used: u64,
+    /// Capacity, in the budget's unit.
     pub limit: u64,
     /// Rejected requests for a grant.
     pub refused: u64,
@@ -159,21 +191,32 @@ pub struct BudgetState {
 /// Current runs of one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobDepths {
+    /// Name of the job.
     pub job: String,
+    /// Namespace of the job.
     pub namespace: String,
+    /// Runs that wait to start.
     pub queued: u64,
+    /// Runs that have started and not finished.
     pub started: u64,
+    /// Finished runs that are still retained.
     pub finished: u64,
 }
 
-/// Counters of jobs on this node.
+/// Cumulative job counters of this gateway.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
+    /// Run requests that were queued.
     pub asked: u64,
+    /// Run requests that were rejected.
     pub refused: u64,
+    /// Runs queued by a schedule.
     pub fired: u64,
+    /// Runs that succeeded.
     pub succeeded: u64,
+    /// Runs that failed.
     pub failed: u64,
+    /// Failed requests to the cluster to start or delete a run.
     pub not_taken: u64,
 }
 

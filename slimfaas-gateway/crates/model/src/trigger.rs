@@ -1,24 +1,28 @@
-//! What the triggers of `SlimFaas/Scale` say.
+//! Results of evaluating the triggers of `SlimFaas/Scale`.
 
 use serde::Serialize;
 
-/// Of all triggers of one function, on the gateway that evaluates them.
+/// The combined result of a function's triggers, on the gateway that evaluates them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TriggerResult {
-    /// What the triggers ask for, within the limits of `Behavior`. `None`: they have no say.
+    /// Recommended replicas, within the limits of `Behavior`; `None` if there is no recommendation.
     pub replicas: Option<u32>,
+    /// Result of each trigger.
     pub triggers: Vec<TriggerStatus>,
 }
 
+/// The latest evaluation of one trigger.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TriggerStatus {
-    /// `MetricName`, or a number.
+    /// The trigger's `MetricName`, or its number if it has none.
     pub name: String,
+    /// Target value of the query.
     pub threshold: f64,
+    /// Result of the query, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<f64>,
-    /// Why there is no value.
+    /// Reason why the query has no result.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

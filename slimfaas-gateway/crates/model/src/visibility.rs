@@ -1,16 +1,19 @@
-//! Settings of access control. `proxy::visibility` decides by them.
+//! Access control settings, which the proxy enforces.
 
 use crate::path::PathPrefix;
 
+/// The set of callers that may use a function, path, event or job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Visibility {
+    /// Every caller is allowed.
     #[default]
     Public,
-    /// For internal callers only.
+    /// Only internal callers are allowed.
     Private,
 }
 
 impl Visibility {
+    /// Returns the name used in annotations and in the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Public => "Public",
@@ -19,15 +22,18 @@ impl Visibility {
     }
 }
 
-/// Whether a workload's own calls count as internal.
+/// The trust level of a workload's outgoing calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Trust {
+    /// The workload's calls count as internal.
     #[default]
     Trusted,
+    /// The workload's calls count as external.
     Untrusted,
 }
 
 impl Trust {
+    /// Returns the name used in annotations and in the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Trusted => "Trusted",
@@ -36,19 +42,20 @@ impl Trust {
     }
 }
 
-/// Whether callers may connect to a function's pods without the gateway. Requires node agents.
+/// The policy for connections to a function's pods that bypass the gateway. Requires node agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum DirectAccess {
-    /// Callers that may call every path. A function with a public path is open.
+    /// Callers may connect if they may call every path. A function with a public path is open.
     #[default]
     ByVisibility,
-    /// Everyone.
+    /// Every caller may connect.
     Open,
-    /// Only the gateway, so that limits and scaling apply to every call.
+    /// Only the gateway may connect, so that limits and scaling apply to every call.
     Guarded,
 }
 
 impl DirectAccess {
+    /// Returns the name used in annotations.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ByVisibility => "ByVisibility",
@@ -61,13 +68,17 @@ impl DirectAccess {
 /// One entry of `SlimFaas/PathsStartWithVisibility`; the first match wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRule {
+    /// Prefix of the paths that the rule covers.
     pub prefix: PathPrefix,
+    /// Visibility of the covered paths.
     pub visibility: Visibility,
 }
 
 /// One entry of `SlimFaas/SubscribeEvents`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventSubscription {
+    /// Name of the event.
     pub event: String,
+    /// Callers that may publish the event to this subscriber.
     pub visibility: Visibility,
 }

@@ -3,12 +3,12 @@
 use chrono::{DateTime, MappedLocalTime, NaiveDateTime, TimeZone, Utc};
 use chrono_tz::{GapInfo, TZ_VARIANTS, Tz};
 
-/// By its IANA name, not case sensitive.
+/// Looks up a time zone by its IANA name, ignoring case.
 pub fn named(name: &str) -> Option<Tz> {
     TZ_VARIANTS.iter().find(|zone| zone.name().eq_ignore_ascii_case(name.trim())).copied()
 }
 
-/// The first instant with the local time `wall` or later.
+/// Returns the first instant with the local time `wall` or later.
 pub fn instant(zone: Tz, wall: NaiveDateTime) -> Option<DateTime<Utc>> {
     let shown = match zone.from_local_datetime(&wall) {
         MappedLocalTime::Single(once) => Some(once),

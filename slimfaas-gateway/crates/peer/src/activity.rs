@@ -35,26 +35,28 @@ use crate::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, Servic
 const SCAN_PERIOD: Duration = Duration::from_millis(250);
 
 /// Collects a burst of first calls into one digest.
-const NEWS_SPACING: Duration = Duration::from_millis(10);
+const FIRST_CALL_DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Peers count as silent after six seconds (`remote::SILENCE_MAX`).
+/// Interval of full reports. Peers count as silent after six seconds (`remote::SILENCE_MAX`).
 const FULL_PERIOD: Duration = Duration::from_secs(5);
 
-/// For one digest; it takes a millisecond.
+/// Timeout for sending one digest, which normally takes a millisecond.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// The worker that exchanges activity digests with all peers.
 pub struct Activity {
     state: Arc<ActivityState>,
     client: PeerClient,
     membership: watch::Receiver<Arc<[Peer]>>,
 }
 
+/// A handle that reports how long peers have been silent.
 pub struct PeerSilence(Arc<ActivityState>);
 
 impl PeerSilence {
-    /// `None`: there is no such peer.
+    /// Returns the time since the last digest of `peer`: zero while digests are on time, `None` for an unknown peer.
     pub fn of(&self, peer: &str) -> Option<Duration> {
         self.0.remote.lock().silence(peer, clock::now())
     }
@@ -100,17 +102,17 @@ impl Activity {
         Self { state, client: network.client(), membership }
     }
 
-    /// Whether the activity of every ready peer is known. While it is not, nothing may be scaled down.
+    /// Watches whether the activity of every ready peer is known. While it is not, nothing may be scaled down.
     pub fn is_complete(&self) -> watch::Receiver<bool> {
         self.state.complete.subscribe()
     }
 
-    /// Names of peers that have an address but have sent no digest since.
+    /// Watches the names of peers that have sent no digest since they got an address.
     pub fn unreached(&self) -> watch::Receiver<Arc<[Arc<str>]>> {
         self.state.unreached.subscribe()
     }
 
-    /// Tells how long peers have been silent.
+    /// Returns a handle that reports how long peers have been silent.
     pub fn silence(&self) -> PeerSilence {
         PeerSilence(Arc::clone(&self.state))
     }
@@ -211,7 +213,7 @@ impl ActivityState {
         }
     }
 
-    /// For functions that appeared in the table after peers had reported them.
+    /// Publishes the activity of functions that appeared in the table after peers had reported them.
     fn publish_changed(&self, generation: &mut u64) {
         let changed = self.table.changed_since(generation);
         let all = || self.table.view().iter().map(|function| function.id.clone()).collect();
@@ -220,7 +222,7 @@ impl ActivityState {
 
     /// Scans the functions of this gateway for changes and announces each version.
     async fn scan(&self, versions: &watch::Sender<u64>) {
-        let news = self.table.news();
+        let first_call = self.table.first_call();
         loop {
             let began = clock::now();
             let scan = self.local.lock().scan(&self.table.view());
@@ -229,7 +231,7 @@ impl ActivityState {
             let again = if scan.idle { FULL_PERIOD } else { SCAN_PERIOD };
             tokio::select! {
                 biased; // a caller waits for the function
-                () = news.notified() => tokio::time::sleep_until(began + NEWS_SPACING).await,
+                () = first_call.notified() => tokio::time::sleep_until(began + FIRST_CALL_DEBOUNCE).await,
                 () = tokio::time::sleep(again) => {}
             }
         }

@@ -1,4 +1,4 @@
-//! Calls to other nodes.
+//! The client for calls to peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub struct PeerClient(Arc<ClientState>);
 
 struct ClientState {
     links: Mutex<BTreeMap<SocketAddr, Arc<PeerLink>>>,
-    /// Runs each new link; closed at the end. Holds no more links than there may be.
+    /// Passes new links to the task that runs them. Holds at most [`CONNECTIONS_MAX`], and is closed at shutdown.
     new_links: mpsc::UnboundedSender<Arc<PeerLink>>,
     closing: AtomicBool,
     stats: Arc<PeerStats>,
@@ -41,6 +41,9 @@ impl PeerClient {
 
     /// Calls the peer at `address` and waits for its reply; connects if necessary. Dropping the future cancels the
     /// call. Concurrent calls to one peer are not ordered, and large payloads do not delay small ones.
+    ///
+    /// # Errors
+    /// Returns a [`CallError`], whose variant says whether the peer may have processed the request.
     pub async fn call(
         &self,
         address: SocketAddr,

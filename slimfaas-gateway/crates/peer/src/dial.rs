@@ -12,17 +12,17 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::client::PeerClient;
-use crate::handshake::{self, Agreed, HandshakeError, Versions};
+use crate::handshake::{self, HandshakeError, Negotiated, Versions};
 use crate::key::{Keys, PeerKey};
 use crate::limits::{
     BACKOFF_MAX, BACKOFF_MIN, CURRENT_KEY_AFTER, HANDSHAKE_TIMEOUT, IDLE_MAX, PING_PERIOD, RETIRE_TIMEOUT, SILENCE_MAX,
 };
 use crate::link::{PeerLink, Retirement};
-use crate::pipe::{self, Broken, RecordReader, RecordWriter};
+use crate::pipe::{self, ConnectionError, RecordReader, RecordWriter};
 use crate::service::NotDone;
 use crate::stats::{ConnectionGuard, PeerStats};
 
-/// What the links of a gateway share.
+/// State shared by all links of a gateway.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) client: PeerClient,
@@ -38,11 +38,11 @@ impl Dialer {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         while self.wait_for_work(&link).await {
             match self.connect(&link).await {
-                Ok((stream, agreed)) => {
+                Ok((stream, negotiated)) => {
                     link.connected();
                     backoff.reset();
                     tracing::debug!(peer = %link.address, "connected to peer");
-                    let ended = self.transfer(&link, stream, agreed).await;
+                    let ended = self.transfer(&link, stream, negotiated).await;
                     link.disconnected();
                     match ended {
                         Ok(()) => tracing::debug!(peer = %link.address, "closed connection to peer"),
@@ -68,7 +68,7 @@ impl Dialer {
         }
     }
 
-    /// False: the link has ended.
+    /// Waits until there is something to send; returns false if the link has ended instead.
     async fn wait_for_work(&self, link: &Arc<PeerLink>) -> bool {
         loop {
             if link.has_work() {
@@ -87,7 +87,7 @@ impl Dialer {
     }
 
     /// Tries the keys in order, since the peer may not have the current one yet.
-    async fn connect(&mut self, link: &PeerLink) -> Result<(net::TcpStream, Agreed), HandshakeError> {
+    async fn connect(&mut self, link: &PeerLink) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
         let keys = Arc::clone(&self.keys.borrow_and_update());
         let mut rejected = HandshakeError::NoKey;
         for key in keys.all() {
@@ -100,24 +100,33 @@ impl Dialer {
         Err(rejected)
     }
 
-    async fn connect_with(&self, link: &PeerLink, key: &PeerKey) -> Result<(net::TcpStream, Agreed), HandshakeError> {
+    async fn connect_with(
+        &self,
+        link: &PeerLink,
+        key: &PeerKey,
+    ) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
         let mut stream = net::connect(&Address::Socket(link.address), HANDSHAKE_TIMEOUT).await?;
-        let agreed = handshake::call(&mut stream, key, &self.name, self.versions).await?;
-        Ok((stream, agreed))
+        let negotiated = handshake::initiate(&mut stream, key, &self.name, self.versions).await?;
+        Ok((stream, negotiated))
     }
 
-    async fn transfer(&mut self, link: &Arc<PeerLink>, stream: net::TcpStream, agreed: Agreed) -> Result<(), Broken> {
+    async fn transfer(
+        &mut self,
+        link: &Arc<PeerLink>,
+        stream: net::TcpStream,
+        negotiated: Negotiated,
+    ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
         let _open = ConnectionGuard::count(&stats.outgoing);
-        let (mut reader, mut writer) = pipe::split(stream, agreed.session, &stats);
+        let (mut reader, mut writer) = pipe::split(stream, negotiated.session, &stats);
         // The peer accepts this side only after the first record.
         link.ping();
         tokio::select! {
             // A reply that has arrived counts, whatever happens to the connection.
             biased;
-            broken = read(link, &mut reader) => Err(broken),
-            broken = write(link, &mut writer) => Err(broken),
-            () = self.supervise(link, &agreed.key) => Ok(()),
+            error = read(link, &mut reader) => Err(error),
+            error = write(link, &mut writer) => Err(error),
+            () = self.supervise(link, &negotiated.key) => Ok(()),
         }
     }
 
@@ -158,24 +167,24 @@ impl Dialer {
     }
 }
 
-async fn read(link: &PeerLink, reader: &mut RecordReader) -> Broken {
+async fn read(link: &PeerLink, reader: &mut RecordReader) -> ConnectionError {
     loop {
         let taken = match timeout(SILENCE_MAX, reader.record()).await {
             Ok(record) => record.and_then(|record| Ok(link.take(record)?)),
-            Err(_elapsed) => Err(Broken::Silent),
+            Err(_elapsed) => Err(ConnectionError::Silent),
         };
-        if let Err(broken) = taken {
-            return broken;
+        if let Err(error) = taken {
+            return error;
         }
     }
 }
 
-async fn write(link: &PeerLink, writer: &mut RecordWriter) -> Broken {
+async fn write(link: &PeerLink, writer: &mut RecordWriter) -> ConnectionError {
     loop {
         match writer.flush(|record| link.fill(record)).await {
             Ok(true) => {}
             Ok(false) => link.sendable.notified().await,
-            Err(broken) => return broken,
+            Err(error) => return error,
         }
     }
 }

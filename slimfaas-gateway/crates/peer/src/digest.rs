@@ -7,8 +7,8 @@
 //! other numbers: LEB128
 //! ```
 //!
-//! Version 1 has neither `ended` nor `busy`. Gateways that only know it reject this one, and scale nothing down until they
-//! are updated.
+//! Version 1 has neither `ended` nor `busy`. Gateways that only know it reject this one, and scale nothing down until
+//! they are updated.
 //!
 //! Times are ticks of the sender's clock, and `now` is its current tick: the receiver learns ages, and clocks are never
 //! compared.
@@ -22,10 +22,10 @@ use slimfaas_model::stats::Work;
 use slimfaas_runtime::clock::Tick;
 
 const VERSION: u8 = 2;
-/// Is read too.
+/// The previous format version, which is still decoded.
 const VERSION_WITHOUT_WORK: u8 = 1;
 
-/// More functions are split into several digests, each well below the size limit of a call.
+/// Maximum number of functions in one digest; keeps it well below the size limit of a call.
 pub(crate) const FUNCTIONS_MAX: usize = 1500;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) struct FunctionActivity {
     pub called: Tick,
     pub in_flight: u32,
     pub waiting: u32,
-    /// Since the sender's process started, if the function scales by demand.
+    /// Total work since the sender's process started, if the function scales by demand.
     pub work: Work,
 }
 
@@ -188,7 +188,7 @@ mod tests {
         check(&[], "ends too early");
         check(&[3], "unknown version");
         check(&empty[..5], "ends too early");
-        check(&[&empty[..], &[0]].concat(), "behind its end");
+        check(&[&empty[..], &[0]].concat(), "trailing bytes");
         check(&with(&[0xdd, 0x0b]), "more than 1500");
         check(&with(&[0xff; 10]), "number");
         check(&with(&[1, 0, 1, b'f', 0, 0, 0, 0, 0]), "empty name");

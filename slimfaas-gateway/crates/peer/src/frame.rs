@@ -14,7 +14,7 @@
 
 use bytes::{Buf, TryGetError};
 
-/// Without the 16 bytes of the authentication tag; Noise's limit is 65535.
+/// Maximum plaintext size of a record: Noise's limit without the 16 bytes of the authentication tag.
 pub(crate) const RECORD_BYTES_MAX: usize = 65_535 - 16;
 
 pub(crate) const HEADER_BYTES: usize = 7;

@@ -1,9 +1,9 @@
 //! The handshake of a connection.
 //!
 //! ```text
-//! caller   → len:u16 noise(newest:u16 oldest:u16 name…)
-//! answerer → len:u16 noise(version:u16 newest:u16 oldest:u16)      version 0: none in common
-//! caller   → a record, which proves that the first message was not replayed
+//! initiator → len:u16 noise(newest:u16 oldest:u16 name…)
+//! responder → len:u16 noise(version:u16 newest:u16 oldest:u16)      version 0: none in common
+//! initiator → a record, which shows that the first message was not replayed
 //! ```
 //!
 //! A caller without the key gets no reply at all. The version covers the frames and the payloads of all call kinds;
@@ -69,34 +69,34 @@ pub(crate) enum HandshakeError {
     TimedOut,
     #[error("this gateway has no peer key; check SlimFaas__Peer__KeyFile")]
     NoKey,
-    #[error("the peer does not accept this node's key; check that both have the same key file")]
+    #[error("the peer does not accept this gateway's key; check that both have the same key file")]
     KeyRejected,
     #[error("the caller has no accepted key or is not a gateway")]
     Unauthenticated,
-    #[error("the peer's answer is not authentic; check that no other program listens on this port")]
+    #[error("the peer's reply is not authentic; check that no other process listens on this port")]
     NotAuthentic,
-    #[error("the peer speaks {theirs} and this node {ours} of the peer protocol; update the older one")]
+    #[error("the peer speaks {theirs} and this gateway {ours} of the peer protocol; update the older one")]
     Version { ours: Versions, theirs: Versions },
 }
 
-pub(crate) struct Agreed {
+pub(crate) struct Negotiated {
     pub(crate) session: NoiseSession,
     pub(crate) key: PeerKey,
     /// The name that the caller claims; empty on its own side.
     pub(crate) caller: Arc<str>,
 }
 
-/// The calling side, up to the answer.
-pub(crate) async fn call(
+/// Performs the initiator's side of the handshake, up to the responder's message.
+pub(crate) async fn initiate(
     stream: &mut TcpStream,
     key: &PeerKey,
     name: &str,
     ours: Versions,
-) -> Result<Agreed, HandshakeError> {
+) -> Result<Negotiated, HandshakeError> {
     let mut hello = Vec::with_capacity(4 + name.len());
     ours.write(&mut hello);
     hello.extend_from_slice(name.as_bytes());
-    let (mut handshake, first) = Handshake::call(key, &hello);
+    let (mut handshake, first) = Handshake::initiate(key.bytes(), &hello);
     send(stream, &first).await?;
     let second = receive(stream, SECOND_BYTES).await.map_err(|failed| match failed {
         // A peer that cannot decrypt the first message closes the connection without a reply.
@@ -110,14 +110,14 @@ pub(crate) async fn call(
     if version == 0 || ours.agree(theirs) != Some(version) {
         return Err(HandshakeError::Version { ours, theirs });
     }
-    Ok(Agreed { session: handshake.finish(), key: key.clone(), caller: "".into() })
+    Ok(Negotiated { session: handshake.finish(), key: key.clone(), caller: "".into() })
 }
 
-/// The answering side. The caller is authenticated only by its first record.
-pub(crate) async fn answer(stream: &mut TcpStream, keys: &Keys, ours: Versions) -> Result<Agreed, HandshakeError> {
+/// Performs the responder's side of the handshake. The initiator is authenticated only by its first record.
+pub(crate) async fn respond(stream: &mut TcpStream, keys: &Keys, ours: Versions) -> Result<Negotiated, HandshakeError> {
     let first = receive(stream, FIRST_BYTES_MAX).await?;
     let read =
-        |key: &PeerKey| Handshake::answer(key, &first).ok().map(|(handshake, hello)| (key.clone(), handshake, hello));
+        |key: &PeerKey| Handshake::respond(key.bytes(), &first).ok().map(|(state, hello)| (key.clone(), state, hello));
     let (key, mut handshake, hello) = keys.all().iter().find_map(read).ok_or(HandshakeError::Unauthenticated)?;
     let (theirs, name) = hello.split_first_chunk().ok_or(HandshakeError::Unauthenticated)?;
     let theirs = Versions::read(*theirs);
@@ -128,7 +128,7 @@ pub(crate) async fn answer(stream: &mut TcpStream, keys: &Keys, ours: Versions) 
     let second = handshake.write(&welcome);
     send(stream, &second).await?;
     match version {
-        Some(_) => Ok(Agreed { session: handshake.finish(), key, caller }),
+        Some(_) => Ok(Negotiated { session: handshake.finish(), key, caller }),
         None => Err(HandshakeError::Version { ours, theirs }),
     }
 }

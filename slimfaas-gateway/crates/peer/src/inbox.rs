@@ -19,7 +19,7 @@ pub(crate) struct PeerInbox {
 }
 
 impl PeerInbox {
-    /// The first part of an admitted message.
+    /// Adds the first part of an admitted message; returns the message if it is complete.
     pub(crate) fn begin(
         &mut self,
         id: u32,
@@ -45,7 +45,7 @@ impl PeerInbox {
         Ok(None)
     }
 
-    /// A further part; ignored if the message was not admitted or was withdrawn.
+    /// Adds a further part; ignores it if the message was not admitted or was withdrawn.
     pub(crate) fn more(&mut self, id: u32, data: &[u8]) -> Result<Option<WholeMessage>, ProtocolError> {
         if data.is_empty() {
             return Err(ProtocolError::EmptyPart);

@@ -1,6 +1,7 @@
 //! The keys that authenticate the gateways of one cluster: from a file that is reloaded, or shared through the cluster.
 //!
-//! Each line of the file is a key. All are accepted for incoming connections; outgoing ones try them in order. To rotate without downtime, add the new key before the old one everywhere, then remove the old one.
+//! Each line of the file is a key. All are accepted for incoming connections; outgoing ones try them in order. To
+//! rotate without downtime, add the new key before the old one everywhere, then remove the old one.
 
 use std::fmt;
 use std::io;
@@ -12,24 +13,24 @@ use tokio::sync::watch;
 
 use crate::noise;
 
-/// Shorter texts can be guessed; `openssl rand -base64 32` makes 44 characters.
+/// Minimum length of a key, against guessing; `openssl rand -base64 32` makes 44 characters.
 const CHARACTERS_MIN: usize = 32;
 
-/// Keys are tried in order for each incoming handshake.
+/// Maximum number of keys; they are tried in order for each incoming handshake.
 const KEYS_MAX: usize = 4;
 
-/// More than [`KEYS_MAX`] long lines; a larger file is not a key file.
+/// Maximum size of a key file; far more than [`KEYS_MAX`] long lines.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Kubernetes takes about a minute to update a mounted Secret.
+/// Reload interval of the key file. Kubernetes takes about a minute to update a mounted Secret.
 pub(crate) const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
-/// A new random key, as a line of a key file.
+/// Generates a random key, as a line of a key file.
 pub fn generate() -> String {
     noise::secret::<32>().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Never printed.
+/// A pre-shared key; its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PeerKey([u8; 32]);
 
@@ -49,28 +50,42 @@ impl fmt::Debug for PeerKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keys(Vec<PeerKey>);
 
+/// An unreadable or invalid key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
+    /// The file cannot be read.
     #[error("cannot read the key file {}: {source}", path.display())]
-    Read { path: PathBuf, source: io::Error },
+    Read {
+        /// Path of the key file.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The file is larger than 64 KiB.
     #[error("the key file {} is larger than 64 KiB; check that it is the right file", .0.display())]
     TooLarge(PathBuf),
+    /// The text contains no key.
     #[error("no key found; add one on a line of its own (`openssl rand -base64 32` makes one)")]
     None,
+    /// The key with this number, counted from 1, has fewer than 32 characters.
     #[error("key number {0} is shorter than 32 characters; `openssl rand -base64 32` makes one")]
     TooShort(usize),
+    /// The text contains more than four keys.
     #[error("more than 4 keys; keep the current and the previous one")]
     TooMany,
 }
 
 impl KeyError {
-    fn is_absence(&self) -> bool {
+    fn is_not_found(&self) -> bool {
         matches!(self, Self::Read { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
 
 impl Keys {
-    /// One key per line; ignores blank lines and lines that start with `#`.
+    /// Parses one key per line; ignores blank lines and lines that start with `#`.
+    ///
+    /// # Errors
+    /// Fails if there is no key, a key is too short, or there are too many.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let mut keys = Vec::new();
@@ -86,6 +101,7 @@ impl Keys {
         if keys.is_empty() { Err(KeyError::None) } else { Ok(Self(keys)) }
     }
 
+    /// Generates one random key, for peers within a single process.
     pub fn random() -> Self {
         Self(vec![PeerKey(noise::secret())])
     }
@@ -104,23 +120,26 @@ impl Keys {
     }
 }
 
+/// The origin of the peer keys.
 #[derive(Clone, Debug)]
 pub enum KeySource {
-    /// Reloaded every [`RELOAD_PERIOD`].
+    /// A key file that is reloaded every five seconds.
     File(PathBuf),
+    /// A key file that is reloaded at the given interval.
     FileEvery(PathBuf, Duration),
+    /// Keys that never change.
     Fixed(Keys),
-    /// Maintained elsewhere; may be empty at first.
+    /// Keys that another task maintains; they may be empty at first.
     Shared(watch::Receiver<Arc<Keys>>),
 }
 
 impl KeySource {
-    /// A missing file is no error: a single gateway needs no key, and a file that appears later is picked up.
+    /// Reads the keys. A missing file is no error: a single gateway needs no key, and the file may appear later.
     pub(crate) fn read(&self) -> Result<Keys, KeyError> {
         match self {
             Self::Fixed(keys) => Ok(keys.clone()),
             Self::Shared(shared) => Ok(Keys::clone(&shared.borrow())),
-            Self::File(path) | Self::FileEvery(path, _) => read(path).or_else(|error| match error.is_absence() {
+            Self::File(path) | Self::FileEvery(path, _) => read(path).or_else(|error| match error.is_not_found() {
                 true => Ok(Keys::default()),
                 false => Err(error),
             }),

@@ -3,7 +3,11 @@
 //! A gateway opens one connection to each peer that it calls and multiplexes its calls on it. Peers authenticate with a
 //! shared key (`noise`, `handshake`). Requests go to the service that is registered for their [`CallKind`].
 //! Unauthenticated connections get no reply, and `limits` bounds the memory of every connection.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//!
+//! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link` and `dial`, and an
+//! incoming one through `server` and `serving`. Both sides split messages into frames (`frame`, `outbox`, `inbox`) and
+//! send them in encrypted records (`pipe`). [`activity`] is a service on top, with its wire format in `digest`.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
 mod client;
@@ -45,21 +49,32 @@ use crate::server::PeerServer;
 use crate::serving::Services;
 use crate::stats::PeerStats;
 
+/// Configuration of a [`PeerNetwork`].
 #[derive(Clone, Debug)]
 pub struct PeerNetworkOptions {
-    /// Port 0 picks a free one.
+    /// Address of the peer port; port 0 picks a free one.
     pub listen: SocketAddr,
     /// This gateway's name in the membership of its peers; at most 253 bytes.
     pub name: Arc<str>,
+    /// Source of the keys that authenticate peers.
     pub keys: KeySource,
 }
 
+/// A failure to set up the peer port.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    #[error("cannot listen on {address} for peers: {source} (is another program using the port?)")]
-    Listen { address: SocketAddr, source: io::Error },
+    /// The port cannot be bound.
+    #[error("cannot listen on {address} for peers: {source} (is another process using the port?)")]
+    Listen {
+        /// The requested address.
+        address: SocketAddr,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The key file is unreadable or invalid.
     #[error("cannot load the peer key: {0}")]
     Key(#[from] KeyError),
+    /// The name is longer than 253 bytes.
     #[error("the name on the peer port is longer than 253 bytes")]
     Name,
 }
@@ -74,6 +89,9 @@ pub struct PeerNetwork {
 
 impl PeerNetwork {
     /// Reads the keys and binds the port; needs no runtime. Without a key file no peer can connect or be reached.
+    ///
+    /// # Errors
+    /// Fails if the name is too long, the key file is unreadable or invalid, or the port cannot be bound.
     pub fn bind(options: PeerNetworkOptions) -> Result<Self, BindError> {
         let connector = PeerConnector::new(options.name, options.keys)?;
         let failed = |source| BindError::Listen { address: options.listen, source };
@@ -83,6 +101,7 @@ impl PeerNetwork {
         Ok(Self { listener, address, services: Arc::default(), connector })
     }
 
+    /// Returns the name that this gateway presents to its peers.
     pub fn name(&self) -> &str {
         &self.connector.name
     }
@@ -92,11 +111,12 @@ impl PeerNetwork {
         self.address
     }
 
-    /// Its calls wait, within their deadlines, until the port runs.
+    /// Returns a client. Its calls wait, within their deadlines, until the network runs.
     pub fn client(&self) -> PeerClient {
         self.connector.client()
     }
 
+    /// Returns the counters of the peer port.
     pub fn stats(&self) -> Arc<PeerStats> {
         Arc::clone(&self.connector.stats)
     }
@@ -108,6 +128,9 @@ impl PeerNetwork {
 
     /// Serves and calls peers until the drain starts; resolves when the running calls have ended, or at the drain's
     /// deadline. Connections to peers that leave `membership` are closed.
+    ///
+    /// # Errors
+    /// Fails if the listener cannot be registered with the runtime.
     pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) -> io::Result<()> {
         let Self { listener, services, connector, .. } = self;
         let listener = TcpListener::from_std(listener)?;
@@ -136,6 +159,9 @@ pub struct PeerConnector {
 
 impl PeerConnector {
     /// Reads the keys; needs no runtime.
+    ///
+    /// # Errors
+    /// Fails if the name is too long, or the key file is unreadable or invalid.
     pub fn new(name: Arc<str>, source: KeySource) -> Result<Self, BindError> {
         if name.len() > NAME_BYTES_MAX {
             return Err(BindError::Name);
@@ -146,12 +172,12 @@ impl PeerConnector {
         Ok(Self { name, versions: VERSIONS, source, keys, stats, client, links })
     }
 
-    /// Its calls wait, within their deadlines, until the connector runs.
+    /// Returns a client. Its calls wait, within their deadlines, until the connector runs.
     pub fn client(&self) -> PeerClient {
         self.client.clone()
     }
 
-    /// As [`PeerNetwork::run`], without serving.
+    /// Runs the outgoing connections as [`PeerNetwork::run`] does, without accepting any.
     pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
         let Self { name, versions, source, keys, stats, client, links } = self;
         let dialer = Dialer { client, name, versions, keys: keys.subscribe(), stats };
@@ -200,10 +226,10 @@ async fn run_links(
     }
 }
 
-/// For `tests/fuzz`: reads `bytes` as the frames of a peer, up to the first error.
-#[cfg(fuzzing)]
-pub fn read_frames(bytes: &[u8]) {
-    frame::Frames(bytes).for_each(drop);
+/// Returns whether `bytes` is a sequence of well-formed frames. Exposes the decoder to `tests/fuzz`.
+#[doc(hidden)]
+pub fn is_valid_record(bytes: &[u8]) -> bool {
+    frame::Frames(bytes).all(|frame| frame.is_ok())
 }
 
 #[cfg(test)]

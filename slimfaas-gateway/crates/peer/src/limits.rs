@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::service::CallKind;
 
-/// Outgoing and incoming connections, each: far more than there are gateways.
+/// Maximum number of connections in each direction: far more than there are gateways.
 pub(crate) const CONNECTIONS_MAX: usize = 64;
 
 /// Unauthenticated connections. The oldest one is closed for a new one: a handshake takes milliseconds, so a flood
@@ -22,7 +22,7 @@ const SMALL_BYTES: usize = 16 << 10;
 /// saturate 10 Gbit/s at a latency of one millisecond.
 pub(crate) const BULK_BYTES_MAX: usize = 16 << 20;
 
-/// Connect and handshake take milliseconds within a cluster; the rest allows for lost packets.
+/// Timeout of connect and handshake. They take milliseconds within a cluster; the rest allows for lost packets.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delays between connection attempts; calls fail immediately meanwhile.
@@ -34,19 +34,19 @@ pub(crate) const PING_PERIOD: Duration = Duration::from_secs(2);
 /// A connection without any record for this long is dead: two and a half lost pings.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// For a batch of records; it takes a millisecond between two machines.
+/// Timeout for writing a batch of records, which takes a millisecond between two machines.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connections without calls are closed after this time.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// How long a connection with a revoked key stays usable, for the caller to reconnect.
+/// Time for which a connection with a revoked key stays usable, so that the caller can reconnect.
 pub(crate) const REVOKED_GRACE: Duration = Duration::from_secs(5);
 
-/// When to reconnect with the current key if the peer only had an older one.
+/// Delay before reconnecting with the current key if the peer only had an older one.
 pub(crate) const CURRENT_KEY_AFTER: Duration = Duration::from_secs(10);
 
-/// How long new calls wait for a connection that is being replaced, before they use it after all.
+/// Maximum wait of new calls while a connection is being replaced; afterwards they use the old one.
 pub(crate) const RETIRE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Lets the caller close first at shutdown: the outcome of calls that cross a close is unknown.
@@ -56,7 +56,7 @@ pub(crate) const CLOSE_GRACE: Duration = Duration::from_millis(200);
 /// behind no more than these. 200 KiB per millisecond of latency are 200 MiB/s.
 pub(crate) const UNSENT_BYTES: u32 = 128 << 10;
 pub(crate) const UNREAD_BYTES: usize = 200 << 10;
-pub(crate) const RECORDS_AT_ONCE: usize = 2;
+pub(crate) const RECORDS_PER_WRITE: usize = 2;
 
 /// The bytes that a call takes of [`BULK_BYTES_MAX`]: none if it is small. Both ends count the same.
 pub(crate) fn bulk_bytes(kind: CallKind, request: usize) -> usize {

@@ -17,14 +17,14 @@ use crate::service::{CallError, CallKind, ERROR_BYTES_MAX, Lost, NotDone, ReplyS
 
 type CallResult = Result<Bytes, CallError>;
 
-/// Its task (`peer::dial`) ends after an idle period.
+/// The outgoing calls to one peer. The link's task (`dial`) ends after an idle period.
 pub(crate) struct PeerLink {
     pub(crate) address: SocketAddr,
     calls: Arc<Semaphore>,
     bulk: Arc<Semaphore>,
     state: Mutex<LinkState>,
     pub(crate) sendable: Notify,
-    /// The link may have to close.
+    /// Signals that the link may have to close.
     pub(crate) attention: Notify,
 }
 
@@ -33,7 +33,7 @@ struct LinkState {
     inbox: PeerInbox,
     calls: BTreeMap<u32, OutgoingCall>,
     next_id: u32,
-    /// After a failure: when the next attempt may start, and the reason.
+    /// Earliest time of the next connection attempt after a failure, and the reason of that failure.
     down: Option<(Instant, NotDone)>,
     last_used: Instant,
     /// The peer has left the membership.
@@ -59,7 +59,7 @@ pub(crate) struct CallPermits {
 
 pub(crate) enum Retirement {
     None,
-    /// Once its calls have ended.
+    /// The connection closes once its calls have ended.
     Pending,
     Ended,
 }
@@ -186,7 +186,7 @@ impl PeerLink {
         if !state.retiring {
             return Retirement::None;
         }
-        match state.outbox.is_amid() || state.calls.values().any(|call| call.sent) {
+        match state.outbox.has_partial_message() || state.calls.values().any(|call| call.sent) {
             true => Retirement::Pending,
             false => Retirement::Ended,
         }
@@ -305,7 +305,7 @@ impl LinkState {
     }
 }
 
-/// Dropping it cancels the call.
+/// A call that waits for its reply. Dropping it cancels the call.
 pub(crate) struct PendingCall {
     link: Arc<PeerLink>,
     id: u32,
@@ -313,7 +313,7 @@ pub(crate) struct PendingCall {
 }
 
 impl PendingCall {
-    /// At the deadline, unless the reply has just arrived.
+    /// Cancels the call at its deadline, unless the reply has just arrived.
     pub(crate) fn time_out(mut self) -> CallResult {
         match self.link.abandon(self.id) {
             Some(error) => Err(error),

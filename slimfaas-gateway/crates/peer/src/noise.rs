@@ -1,9 +1,9 @@
 //! The cryptography of the peer port, and the only importer of `snow`: a Noise handshake with a pre-shared key, and the
 //! encryption of records.
 //!
-//! `NNpsk0`: gateways have no identities of their own; the shared key proves that both belong to the cluster. `psk0`
+//! `NNpsk0`: gateways have no identities of their own; the shared key authenticates both as part of the cluster. `psk0`
 //! mixes it into the first message, so unauthenticated callers get no reply (with `psk2` they would). Two ephemeral
-//! keys give forward secrecy. The first message can be replayed, so the answering side trusts the caller only after its
+//! keys give forward secrecy. The first message can be replayed, so the responder trusts the initiator only after its
 //! first record.
 
 use curve25519_dalek::MontgomeryPoint;
@@ -13,7 +13,6 @@ use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 
 use crate::frame;
-use crate::key::PeerKey;
 
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
 
@@ -26,7 +25,7 @@ pub(crate) const TAG_BYTES: usize = 16;
 pub(crate) const PLAIN_BYTES_MAX: usize = RECORD_BYTES_MAX - TAG_BYTES;
 const _: () = assert!(PLAIN_BYTES_MAX == frame::RECORD_BYTES_MAX, "frames fill a record");
 
-/// Of both handshake messages: an ephemeral key and a tag.
+/// Bytes that each handshake message adds to its payload: an ephemeral key and a tag.
 const HANDSHAKE_OVERHEAD: usize = 32 + TAG_BYTES;
 
 /// The peer has another key, or the data was modified.
@@ -37,15 +36,15 @@ pub(crate) struct NotAuthentic;
 pub(crate) struct Handshake(HandshakeState);
 
 impl Handshake {
-    /// Starts on the calling side; returns the first message.
-    pub(crate) fn call(key: &PeerKey, payload: &[u8]) -> (Self, Vec<u8>) {
+    /// Starts as the initiator; returns the first message.
+    pub(crate) fn initiate(key: &[u8; 32], payload: &[u8]) -> (Self, Vec<u8>) {
         let mut handshake = Self(builder(key).build_initiator().expect("the builder has all that the pattern needs"));
         let message = handshake.write(payload);
         (handshake, message)
     }
 
-    /// Starts on the answering side; returns the payload of the first message.
-    pub(crate) fn answer(key: &PeerKey, message: &[u8]) -> Result<(Self, Vec<u8>), NotAuthentic> {
+    /// Starts as the responder; returns the payload of the first message.
+    pub(crate) fn respond(key: &[u8; 32], message: &[u8]) -> Result<(Self, Vec<u8>), NotAuthentic> {
         let mut handshake = Self(builder(key).build_responder().expect("the builder has all that the pattern needs"));
         let payload = handshake.read(message)?;
         Ok((handshake, payload))
@@ -90,10 +89,10 @@ impl NoiseSession {
     }
 }
 
-fn builder(key: &PeerKey) -> Builder<'_> {
+fn builder(key: &[u8; 32]) -> Builder<'_> {
     let params = PATTERN.parse().expect("the pattern is valid");
     Builder::with_resolver(params, Box::new(Primitives))
-        .psk(0, key.bytes())
+        .psk(0, key)
         .and_then(|builder| builder.prologue(PROLOGUE))
         .expect("each is set once")
 }
@@ -196,64 +195,63 @@ pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::Keys;
 
-    fn key(letter: &str) -> PeerKey {
-        Keys::parse(&letter.repeat(32)).unwrap().current().unwrap().clone()
+    fn key(letter: &str) -> [u8; 32] {
+        digest(&[letter.as_bytes()])
     }
 
     fn sessions() -> (NoiseSession, NoiseSession) {
-        let (mut caller, first) = Handshake::call(&key("a"), b"hello");
-        let (mut answerer, hello) = Handshake::answer(&key("a"), &first).unwrap();
+        let (mut caller, first) = Handshake::initiate(&key("a"), b"hello");
+        let (mut responder, hello) = Handshake::respond(&key("a"), &first).unwrap();
         assert_eq!(hello, b"hello");
-        let second = answerer.write(b"welcome");
+        let second = responder.write(b"welcome");
         assert_eq!(caller.read(&second).unwrap(), b"welcome");
-        (caller.finish(), answerer.finish())
+        (caller.finish(), responder.finish())
     }
 
     #[test]
     fn records_are_bound_to_their_connection_direction_and_number() {
-        let (caller, answerer) = sessions();
+        let (caller, responder) = sessions();
         let (other, _) = sessions();
         let mut record = Vec::new();
         caller.seal(7, b"one", &mut record);
         let mut plain = Vec::new();
-        answerer.open(7, &record, &mut plain).unwrap();
+        responder.open(7, &record, &mut plain).unwrap();
         assert_eq!(plain, b"one");
-        assert_eq!(answerer.open(8, &record, &mut plain), Err(NotAuthentic));
+        assert_eq!(responder.open(8, &record, &mut plain), Err(NotAuthentic));
         assert_eq!(other.open(7, &record, &mut plain), Err(NotAuthentic));
         assert_eq!(caller.open(7, &record, &mut plain), Err(NotAuthentic));
         record[0] ^= 1;
-        assert_eq!(answerer.open(7, &record, &mut plain), Err(NotAuthentic));
+        assert_eq!(responder.open(7, &record, &mut plain), Err(NotAuthentic));
     }
 
     #[test]
     fn largest_record_fits() {
-        let (caller, answerer) = sessions();
+        let (caller, responder) = sessions();
         let (mut record, mut plain) = (Vec::new(), Vec::new());
         caller.seal(0, &vec![1; PLAIN_BYTES_MAX], &mut record);
         assert_eq!(record.len(), RECORD_BYTES_MAX);
-        answerer.open(0, &record, &mut plain).unwrap();
+        responder.open(0, &record, &mut plain).unwrap();
         assert_eq!(plain, vec![1; PLAIN_BYTES_MAX]);
     }
 
     #[test]
     fn rejects_another_key_at_the_first_message() {
-        let (_caller, first) = Handshake::call(&key("a"), b"hello");
-        assert!(Handshake::answer(&key("b"), &first).is_err());
-        assert!(Handshake::answer(&key("a"), &first[..40]).is_err());
-        assert!(Handshake::answer(&key("a"), &[]).is_err());
+        let (_caller, first) = Handshake::initiate(&key("a"), b"hello");
+        assert!(Handshake::respond(&key("b"), &first).is_err());
+        assert!(Handshake::respond(&key("a"), &first[..40]).is_err());
+        assert!(Handshake::respond(&key("a"), &[]).is_err());
     }
 
     #[test]
     fn replaying_the_first_message_does_not_reveal_the_session() {
-        let (_gone, first) = Handshake::call(&key("a"), b"hello");
-        let (mut answerer, _) = Handshake::answer(&key("a"), &first).unwrap();
-        let _second = answerer.write(b"welcome");
+        let (_gone, first) = Handshake::initiate(&key("a"), b"hello");
+        let (mut responder, _) = Handshake::respond(&key("a"), &first).unwrap();
+        let _second = responder.write(b"welcome");
         let (forger, _) = sessions();
         let mut record = Vec::new();
         forger.seal(0, b"x", &mut record);
-        assert_eq!(answerer.finish().open(0, &record, &mut Vec::new()), Err(NotAuthentic));
+        assert_eq!(responder.finish().open(0, &record, &mut Vec::new()), Err(NotAuthentic));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The order in which queued messages are packed into records. Pure.
 //!
-//! Messages that fit one part go first; longer ones share the rest in turns. So a transfer delays a small call by one
-//! record at most, and small calls cannot starve a transfer.
+//! Messages that fit one part go first; longer ones share the rest round-robin. So a transfer delays a small call by
+//! one record at most, and small calls cannot starve a transfer.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::frame::{BEGIN_BYTES, HEADER_BYTES, MessageHead, PeerFrame, RECORD_BYT
 /// The size of a part: four fill a record, and the headers are a thousandth of it.
 pub(crate) const PART_BYTES: usize = 16_000;
 
-/// The share of short messages while long ones wait.
+/// Bytes of a record that short messages may use while long ones wait.
 const SHORT_SHARE: usize = RECORD_BYTES_MAX - PART_BYTES - HEADER_BYTES - BEGIN_BYTES;
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct PeerOutbox {
 pub(crate) enum Withdrawn {
     Unsent,
     Begun,
-    /// It was sent completely, or never queued.
+    /// The message was sent completely, or never queued.
     Absent,
 }
 
@@ -44,7 +44,7 @@ impl PeerOutbox {
         self.control.is_empty() && self.short.is_empty() && self.long.is_empty()
     }
 
-    /// The payload's length must fit 32 bits.
+    /// Queues a message; the payload's length must fit 32 bits.
     pub(crate) fn push(&mut self, id: u32, code: u8, millis: u32, payload: Bytes) {
         let total = u32::try_from(payload.len()).expect("payloads are limited to a few MiB");
         let message = OutgoingMessage { id, head: MessageHead { code, millis, total }, payload, sent: None };
@@ -66,7 +66,7 @@ impl PeerOutbox {
         self.long.retain(|message| message.sent.is_none());
     }
 
-    /// Whether the message is queued and nothing of it was sent.
+    /// Returns whether the message is queued and nothing of it was sent.
     pub(crate) fn is_unsent(&self, id: u32) -> bool {
         self.short.iter().chain(&self.long).any(|message| message.id == id && message.sent.is_none())
     }
@@ -81,19 +81,19 @@ impl PeerOutbox {
         Withdrawn::Absent
     }
 
-    /// Whether some message was sent partly.
-    pub(crate) fn is_amid(&self) -> bool {
+    /// Returns whether some message was sent partly.
+    pub(crate) fn has_partial_message(&self) -> bool {
         self.long.iter().any(|message| message.sent.is_some())
     }
 
-    /// As [`Self::fill`], without starting a message.
+    /// Fills a record as [`Self::fill`] does, without starting a message.
     pub(crate) fn fill_begun(&mut self, record: &mut Vec<u8>, ended: impl FnMut(u32)) {
-        let unbegun: VecDeque<OutgoingMessage>;
-        (unbegun, self.long) = std::mem::take(&mut self.long).into_iter().partition(|message| message.sent.is_none());
+        let unstarted: VecDeque<OutgoingMessage>;
+        (unstarted, self.long) = std::mem::take(&mut self.long).into_iter().partition(|message| message.sent.is_none());
         let short = std::mem::take(&mut self.short);
         self.fill(record, ended);
         self.short = short;
-        self.long.extend(unbegun);
+        self.long.extend(unstarted);
     }
 
     /// Appends frames to an empty record; calls `ended` for each message whose last part is among them.
@@ -194,11 +194,11 @@ mod tests {
         record(&mut outbox);
         outbox.push(2, 0, 0, Bytes::from(vec![2; 100_000]));
         outbox.push(3, 0, 0, Bytes::from_static(b"small"));
-        assert!(outbox.is_amid());
+        assert!(outbox.has_partial_message());
         let (mut record, mut ended) = (Vec::new(), Vec::new());
         outbox.fill_begun(&mut record, |id| ended.push(id));
         assert_eq!(ended, [1]);
-        assert!(!outbox.is_amid() && outbox.is_unsent(2) && outbox.is_unsent(3));
+        assert!(!outbox.has_partial_message() && outbox.is_unsent(2) && outbox.is_unsent(3));
         record.clear();
         outbox.fill_begun(&mut record, |id| ended.push(id));
         assert!(record.is_empty());

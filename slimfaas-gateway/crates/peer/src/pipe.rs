@@ -8,20 +8,20 @@ use slimfaas_runtime::net::{self, ReadHalf, TcpStream, WriteHalf};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::frame::ProtocolError;
-use crate::limits::{RECORDS_AT_ONCE, SILENCE_MAX, UNREAD_BYTES, UNSENT_BYTES, WRITE_TIMEOUT};
+use crate::limits::{RECORDS_PER_WRITE, SILENCE_MAX, UNREAD_BYTES, UNSENT_BYTES, WRITE_TIMEOUT};
 use crate::noise::{NoiseSession, NotAuthentic, PLAIN_BYTES_MAX, RECORD_BYTES_MAX, TAG_BYTES};
 use crate::stats::PeerStats;
 
 const LENGTH_BYTES: usize = 2;
 
-/// Two of the largest records: the current one and what arrived with it.
+/// Size of the read buffer: two of the largest records, the current one and what arrived with it.
 const BUFFER_BYTES: usize = 2 * (RECORD_BYTES_MAX + LENGTH_BYTES);
 
-/// Decrypting such a record takes tens of microseconds.
+/// Record size above which the task yields; decrypting such a record takes tens of microseconds.
 const LARGE_BYTES: usize = RECORD_BYTES_MAX / 4;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum ConnectionError {
     #[error("I/O error: {0}")]
     Io(#[from] io::Error),
     #[error("closed by the peer")]
@@ -77,7 +77,7 @@ pub(crate) struct RecordReader {
 
 impl RecordReader {
     /// Returns the next record, decrypted. Cancel safe.
-    pub(crate) async fn record(&mut self) -> Result<&[u8], Broken> {
+    pub(crate) async fn record(&mut self) -> Result<&[u8], ConnectionError> {
         if std::mem::take(&mut self.is_large) {
             // A transfer always has more data to read; let other tasks run.
             tokio::task::yield_now().await;
@@ -109,14 +109,14 @@ impl RecordReader {
         Ok((rest.len() >= len).then_some(len))
     }
 
-    async fn fill(&mut self) -> Result<(), Broken> {
+    async fn fill(&mut self) -> Result<(), ConnectionError> {
         if self.start > 0 {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
         let read = self.half.read(&mut self.buffer[self.end..]).await?;
         if read == 0 {
-            return Err(Broken::Closed);
+            return Err(ConnectionError::Closed);
         }
         self.end += read;
         self.stats.bytes_received.fetch_add(read as u64, Ordering::Relaxed);
@@ -135,9 +135,9 @@ pub(crate) struct RecordWriter {
 
 impl RecordWriter {
     /// Writes a batch of the records that `fill` produces; false if there were none.
-    pub(crate) async fn flush(&mut self, mut fill: impl FnMut(&mut Vec<u8>)) -> Result<bool, Broken> {
+    pub(crate) async fn flush(&mut self, mut fill: impl FnMut(&mut Vec<u8>)) -> Result<bool, ConnectionError> {
         self.out.clear();
-        for _ in 0..RECORDS_AT_ONCE {
+        for _ in 0..RECORDS_PER_WRITE {
             self.plain.clear();
             fill(&mut self.plain);
             if self.plain.is_empty() {
@@ -152,7 +152,7 @@ impl RecordWriter {
             return Ok(false);
         }
         let written = tokio::time::timeout(WRITE_TIMEOUT, self.half.write_all(&self.out)).await;
-        written.map_err(|_elapsed| Broken::Stalled)??;
+        written.map_err(|_elapsed| ConnectionError::Stalled)??;
         self.stats.bytes_sent.fetch_add(self.out.len() as u64, Ordering::Relaxed);
         if self.out.len() > LARGE_BYTES {
             tokio::task::yield_now().await;

@@ -21,10 +21,10 @@ use crate::pipe::{self, RecordReader, RecordWriter};
 use crate::serving::{IncomingCalls, Services};
 use crate::stats::{ConnectionGuard, PeerStats};
 
-/// After a failed accept, for example when file descriptors have run out.
+/// Delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Between two log lines about rejected connections; the metric counts all of them.
+/// Minimum interval between log lines about rejected connections; the metric counts all of them.
 const REJECTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
@@ -73,7 +73,7 @@ impl PeerServer {
                         && let Some(task) = oldest.pop_front()
                     {
                         task.abort();
-                        self.note_rejection(address, &HandshakeError::TimedOut);
+                        self.record_rejection(address, &HandshakeError::TimedOut);
                     }
                     oldest.push_back(pending.spawn(self.clone().authenticate(stream, address)));
                 }
@@ -89,17 +89,17 @@ impl PeerServer {
             Ok(Err(failure)) => failure,
             Err(_elapsed) => HandshakeError::TimedOut,
         };
-        self.note_rejection(address, &failure);
+        self.record_rejection(address, &failure);
         None
     }
 
     async fn handshake(&self, mut stream: TcpStream) -> Result<AuthenticatedPeer, HandshakeError> {
         stream.set_nodelay(true)?;
         let keys = Arc::clone(&self.keys.borrow());
-        let agreed = handshake::answer(&mut stream, &keys, self.versions).await?;
-        let (mut reader, writer) = pipe::split(stream, agreed.session, &self.stats);
-        let first = reader.record().await.map_err(|_broken| HandshakeError::Unauthenticated)?.to_vec();
-        Ok(AuthenticatedPeer { reader, writer, key: agreed.key, caller: agreed.caller, first })
+        let negotiated = handshake::respond(&mut stream, &keys, self.versions).await?;
+        let (mut reader, writer) = pipe::split(stream, negotiated.session, &self.stats);
+        let first = reader.record().await.map_err(|_error| HandshakeError::Unauthenticated)?.to_vec();
+        Ok(AuthenticatedPeer { reader, writer, key: negotiated.key, caller: negotiated.caller, first })
     }
 
     async fn serve(self, peer: AuthenticatedPeer, drain: drain::Watch) {
@@ -108,7 +108,7 @@ impl PeerServer {
         let serving = IncomingCalls::new(Arc::clone(&caller), &self.services, &self.stats);
         let ended = tokio::select! {
             biased; // requests that have arrived are handled, whatever happens to the connection
-            broken = serving.read(first, &mut reader) => Err(broken),
+            error = serving.read(first, &mut reader) => Err(error),
             written = serving.write(&mut writer) => written,
             () = self.supervise(&serving, &key, drain) => Ok(()),
         };
@@ -139,7 +139,7 @@ impl PeerServer {
         }
     }
 
-    fn note_rejection(&self, address: SocketAddr, failure: &HandshakeError) {
+    fn record_rejection(&self, address: SocketAddr, failure: &HandshakeError) {
         // Port probes connect and disconnect without a handshake.
         if matches!(failure, HandshakeError::Io(_)) {
             tracing::debug!(%address, %failure, "connection to the peer port ended before the handshake");

@@ -21,15 +21,18 @@ pub enum CallKind {
     BodyRead = 5,
     /// The identity policy, read by node agents.
     Agent = 6,
-    /// Places of functions that limit their parallel calls.
+    /// Transfers of permits of functions that have a concurrency limit.
     Permits = 7,
     /// Pods that may be frozen, reported by node agents.
     Freeze = 8,
 }
 
+/// The size limits of one kind of call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PayloadLimits {
+    /// Maximum size of a request, in bytes.
     pub request: usize,
+    /// Maximum size of a reply, in bytes.
     pub reply: usize,
 }
 
@@ -37,6 +40,7 @@ const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 impl CallKind {
+    /// All kinds, in the order of their numbers.
     pub const ALL: [Self; 8] = [
         Self::Activity,
         Self::Raft,
@@ -48,8 +52,8 @@ impl CallKind {
         Self::Freeze,
     ];
 
-    /// Transfers are split into calls of 1 MiB: large enough to make the overhead negligible, small enough for a dozen
-    /// of them within the memory limit of a connection.
+    /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the overhead negligible,
+    /// small enough for a dozen of them within the memory limit of a connection.
     pub fn limits(self) -> PayloadLimits {
         match self {
             // About ten thousand functions; more are split.
@@ -67,6 +71,7 @@ impl CallKind {
         }
     }
 
+    /// Returns the value of the metric label `kind`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Activity => "activity",
@@ -89,22 +94,26 @@ impl CallKind {
     }
 }
 
+/// The pending reply of a [`PeerService`].
 pub type ServiceFuture<'a> = BoxFuture<'a, Result<Bytes, ServiceError>>;
 
+/// A handler for one [`CallKind`].
 pub trait PeerService: Send + Sync + 'static {
-    /// `from` is the name that the caller claims; only its key is verified. Calls run concurrently and unordered. The
-    /// future is dropped when the caller cancels, the deadline passes or the connection ends: work that must not stop
-    /// half-way belongs in a task of its own.
+    /// Handles one request. `from` is the name that the caller claims; only its key is verified.
+    ///
+    /// Calls run concurrently and unordered. The future is dropped when the caller cancels, the deadline passes or the
+    /// connection ends: work that must not stop half-way belongs in a task of its own.
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_>;
 }
 
-/// The message is for people and is cut at 512 bytes.
+/// A service's human-readable error; it is truncated to 512 bytes on the wire.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ServiceError(pub String);
 
 pub(crate) const ERROR_BYTES_MAX: usize = 512;
 
+/// The failure of a call, classified by whether the peer may have processed it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// No service has seen the request: it can be retried, on this or another peer.
@@ -113,44 +122,57 @@ pub enum CallError {
     /// The request was sent: it may have been processed, may still run, or may never have arrived.
     #[error("outcome unknown: {0}")]
     Unknown(Lost),
+    /// The service ran and returned an error.
     #[error("failed on the peer: {0}")]
     Failed(ServiceError),
 }
 
 impl CallError {
-    /// Whether a retry cannot process the request twice.
+    /// Returns whether a retry cannot process the request twice.
     pub fn is_repeatable(&self) -> bool {
         matches!(self, Self::NotDone(_))
     }
 }
 
+/// The reason why a request reached no service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotDone {
+    /// The request exceeds the [`PayloadLimits`] of its kind.
     #[error("payload too large for its kind")]
     TooLarge,
+    /// The limit of outgoing connections is reached.
     #[error("too many connections to peers")]
     TooManyPeers,
+    /// The deadline passed before the request was sent completely.
     #[error("timed out before the request was sent")]
     Deadline,
+    /// The connection attempt or the handshake failed, for the given reason.
     #[error("peer unreachable: {0}")]
     Unreachable(Arc<str>),
-    /// The peer's machine answers, and no process listens there.
+    /// The connection was refused: the peer's host is up, but no process listens on the port.
     #[error("the peer is not running")]
     NotRunning,
+    /// The connection was lost before the request was sent completely.
     #[error("connection lost before the request was sent")]
     Disconnected,
+    /// This gateway or the peer is draining.
     #[error("this gateway or the peer is shutting down")]
     Closing,
+    /// The peer has reached its limit of calls or bytes in flight.
     #[error("the peer is overloaded")]
     Busy,
+    /// The peer has no service for this kind of call.
     #[error("the peer has no such service; check that both run the same version")]
     NoService,
 }
 
+/// The reason why a sent request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Lost {
+    /// The deadline passed.
     #[error("timed out")]
     Deadline,
+    /// The connection was lost.
     #[error("connection lost")]
     Disconnected,
 }

@@ -15,7 +15,7 @@ use crate::frame::{Frames, MessageHead, PeerFrame, ProtocolError};
 use crate::inbox::{PeerInbox, WholeMessage};
 use crate::limits::{BULK_BYTES_MAX, CALLS_MAX, CLOSE_GRACE, SILENCE_MAX, bulk_bytes};
 use crate::outbox::PeerOutbox;
-use crate::pipe::{Broken, RecordReader, RecordWriter};
+use crate::pipe::{ConnectionError, RecordReader, RecordWriter};
 use crate::service::{CallKind, ERROR_BYTES_MAX, PeerService, ReplyStatus};
 use crate::stats::PeerStats;
 
@@ -37,7 +37,7 @@ pub(crate) struct IncomingCalls {
     services: Arc<Services>,
     stats: Arc<PeerStats>,
     state: Mutex<ServingState>,
-    /// There is something to send, or the connection is closing.
+    /// Signals that there is something to send, or that the connection is closing.
     wake_writer: Notify,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct IncomingCalls {
 struct ServingState {
     outbox: PeerOutbox,
     inbox: PeerInbox,
-    /// From the first part of the request to the last part of the reply.
+    /// Calls in progress, from the first part of the request to the last part of the reply.
     calls: BTreeMap<u32, IncomingCall>,
     bulk: usize,
     /// Refusals that are not sent yet.
@@ -84,25 +84,25 @@ impl IncomingCalls {
     }
 
     /// Runs requests, beginning with a record that was already read.
-    pub(crate) async fn read(self: &Arc<Self>, first: Vec<u8>, reader: &mut RecordReader) -> Broken {
+    pub(crate) async fn read(self: &Arc<Self>, first: Vec<u8>, reader: &mut RecordReader) -> ConnectionError {
         let mut tasks = JoinSet::new();
-        let mut taken = self.take(&first, &mut tasks).map_err(Broken::from);
+        let mut taken = self.take(&first, &mut tasks).map_err(ConnectionError::from);
         drop(first);
         loop {
-            if let Err(broken) = taken {
-                return broken;
+            if let Err(error) = taken {
+                return error;
             }
             // Bounds the number of finished tasks.
             while tasks.try_join_next().is_some() {}
             taken = match timeout(SILENCE_MAX, reader.record()).await {
                 Ok(record) => record.and_then(|record| Ok(self.take(record, &mut tasks)?)),
-                Err(_elapsed) => Err(Broken::Silent),
+                Err(_elapsed) => Err(ConnectionError::Silent),
             };
         }
     }
 
     /// Writes replies; `Ok` after the last one of a closing connection.
-    pub(crate) async fn write(&self, writer: &mut RecordWriter) -> Result<(), Broken> {
+    pub(crate) async fn write(&self, writer: &mut RecordWriter) -> Result<(), ConnectionError> {
         loop {
             if writer.flush(|record| self.state.lock().fill(record)).await? {
                 continue;

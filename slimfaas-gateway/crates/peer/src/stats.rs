@@ -7,19 +7,24 @@ use crate::service::{CallError, CallKind};
 /// The outcomes of calls, as labels of metrics.
 pub const OUTCOMES: [&str; 4] = ["done", "failed", "not-done", "unknown"];
 
+/// Counters and gauges of one gateway's peer port.
 #[derive(Debug, Default)]
 pub struct PeerStats {
     /// Outgoing calls, by [`CallKind::ALL`] and [`OUTCOMES`].
     pub calls: [[AtomicU64; OUTCOMES.len()]; CallKind::ALL.len()],
     /// Incoming calls, by [`CallKind::ALL`].
     pub served: [AtomicU64; CallKind::ALL.len()],
-    /// Encrypted, in both directions of calls.
+    /// Encrypted bytes written to outgoing and incoming connections.
     pub bytes_sent: AtomicU64,
+    /// Encrypted bytes read from outgoing and incoming connections.
     pub bytes_received: AtomicU64,
-    /// Open connections, by who opened them.
+    /// Open connections that this gateway initiated.
     pub outgoing: AtomicI64,
+    /// Open connections that peers initiated.
     pub incoming: AtomicI64,
+    /// Failed handshakes that this gateway initiated.
     pub handshakes_failed_outgoing: AtomicU64,
+    /// Incoming connections that failed to authenticate.
     pub handshakes_failed_incoming: AtomicU64,
     /// Ready peers without recent activity data.
     pub silent: AtomicI64,

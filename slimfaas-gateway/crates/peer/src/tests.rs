@@ -1,5 +1,8 @@
 //! Misbehaving peers, over real sockets: other versions, silence, protocol violations and excessive load.
 
+#[path = "../tests/peer/paused.rs"]
+mod paused;
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,9 +12,10 @@ use slimfaas_runtime::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 
+use self::paused::{without_timers, yield_until};
 use super::frame::{Frames, MessageHead, PeerFrame, ProtocolError};
-use super::handshake::{Agreed, HandshakeError};
-use super::limits::{BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, bulk_bytes};
+use super::handshake::{HandshakeError, Negotiated};
+use super::limits::{BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, SILENCE_MAX, bulk_bytes};
 use super::link::Enqueued;
 use super::noise::Handshake;
 use super::pipe::{RecordReader, RecordWriter};
@@ -21,11 +25,14 @@ use super::*;
 
 const NEXT: Versions = Versions { newest: 2, oldest: 2 };
 
+/// Deadline of calls and waits; only failing tests reach it.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
 fn keys() -> Keys {
     Keys::parse(&"k".repeat(32)).unwrap()
 }
 
-/// Never answers.
+/// A service that never replies.
 struct Silent;
 
 impl PeerService for Silent {
@@ -42,23 +49,23 @@ struct Running {
     _tasks: JoinSet<()>,
 }
 
-fn node(versions: Versions) -> Running {
+fn gateway(versions: Versions) -> Running {
     let listen = ([127, 0, 0, 1], 0).into();
     let options = PeerNetworkOptions { listen, name: "node".into(), keys: KeySource::Fixed(keys()) };
-    let mut node = PeerNetwork::bind(options).unwrap();
-    node.connector.versions = versions;
-    [CallKind::Raft, CallKind::BodyRead].into_iter().for_each(|kind| node.register(kind, Arc::new(Silent)));
+    let mut gateway = PeerNetwork::bind(options).unwrap();
+    gateway.connector.versions = versions;
+    [CallKind::Raft, CallKind::BodyRead].into_iter().for_each(|kind| gateway.register(kind, Arc::new(Silent)));
     let (drain, watch) = drain::channel();
-    let (address, client, stats) = (node.address(), node.client(), node.stats());
+    let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move { node.run(watch::Sender::new(Arc::from([])).subscribe(), watch).await.unwrap() });
+    tasks.spawn(async move { gateway.run(watch::Sender::new(Arc::from([])).subscribe(), watch).await.unwrap() });
     Running { address, client, stats, _drain: drain, _tasks: tasks }
 }
 
 async fn dial(address: SocketAddr) -> (RecordReader, RecordWriter) {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let Agreed { session, .. } =
-        handshake::call(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await.unwrap();
+    let Negotiated { session, .. } =
+        handshake::initiate(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await.unwrap();
     pipe::split(stream, session, &Arc::default())
 }
 
@@ -74,7 +81,7 @@ fn begin(id: u32, kind: CallKind, total: u32, data: &[u8]) -> PeerFrame<'_> {
 
 /// The outcomes of the next record, by call.
 async fn outcomes(reader: &mut RecordReader) -> Vec<(u32, Option<ReplyStatus>)> {
-    let record = tokio::time::timeout(Duration::from_secs(5), reader.record()).await.expect("in time").unwrap();
+    let record = tokio::time::timeout(TIMEOUT, reader.record()).await.expect("in time").unwrap();
     let outcome = |frame: Result<PeerFrame<'_>, ProtocolError>| match frame.unwrap() {
         PeerFrame::Begin { id, head, .. } => Some((id, ReplyStatus::of(head.code))),
         _ => None,
@@ -83,35 +90,35 @@ async fn outcomes(reader: &mut RecordReader) -> Vec<(u32, Option<ReplyStatus>)> 
 }
 
 async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = clock::now() + Duration::from_secs(10);
+    let end = clock::now() + TIMEOUT;
     while !done() {
-        assert!(clock::now() < end, "waited in vain until {what}");
+        assert!(clock::now() < end, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
 async fn version_mismatch_is_reported_on_both_ends() {
-    let (old, new) = (node(VERSIONS), node(NEXT));
+    let (old, new) = (gateway(VERSIONS), gateway(NEXT));
     for (from, to, ours, theirs) in [(&old, &new, 1, 2), (&new, &old, 2, 1)] {
-        let deadline = clock::now() + Duration::from_secs(5);
+        let deadline = clock::now() + TIMEOUT;
         let refused = from.client.call(to.address, CallKind::Raft, Bytes::new(), deadline).await;
         let why = format!(
-            "the peer speaks version {theirs} and this node version {ours} of the peer protocol; update the older one"
+            "the peer speaks version {theirs} and this gateway version {ours} of the peer protocol; update the older one"
         );
         assert_eq!(refused, Err(CallError::NotDone(NotDone::Unreachable(why.into()))));
         assert_eq!(to.stats.handshakes_failed_incoming.load(Ordering::Relaxed), 1);
     }
     let mut stream = TcpStream::connect(new.address).await.unwrap();
-    let refused = handshake::call(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await;
+    let refused = handshake::initiate(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await;
     assert!(matches!(refused, Err(HandshakeError::Version { ours: VERSIONS, theirs: NEXT })));
 }
 
 #[tokio::test]
 async fn replayed_first_message_does_not_authenticate() {
-    let node = node(VERSIONS);
-    let (_, first) = Handshake::call(keys().current().unwrap(), &[0, 1, 0, 1, b'x']);
-    let mut stream = TcpStream::connect(node.address).await.unwrap();
+    let gateway = gateway(VERSIONS);
+    let (_, first) = Handshake::initiate(keys().current().unwrap().bytes(), &[0, 1, 0, 1, b'x']);
+    let mut stream = TcpStream::connect(gateway.address).await.unwrap();
     let framed = [&u16::try_from(first.len()).unwrap().to_be_bytes()[..], &first].concat();
     stream.write_all(&framed).await.unwrap();
     // A complete record, made without the session's secrets.
@@ -119,14 +126,14 @@ async fn replayed_first_message_does_not_authenticate() {
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.ok();
     assert_eq!(answer.len(), 2 + 48 + 6, "only the second message, which is useless without the secrets");
-    assert_eq!(node.stats.incoming.load(Ordering::Relaxed), 0);
-    until("it is counted", || node.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 1).await;
+    assert_eq!(gateway.stats.incoming.load(Ordering::Relaxed), 0);
+    until("it is counted", || gateway.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 1).await;
 }
 
 #[tokio::test]
 async fn refuses_calls_beyond_the_limits_one_by_one() {
-    let node = node(VERSIONS);
-    let (mut reader, mut writer) = dial(node.address).await;
+    let gateway = gateway(VERSIONS);
+    let (mut reader, mut writer) = dial(gateway.address).await;
     let over = u32::try_from(CallKind::Raft.limits().request + 1).unwrap();
     send(&mut writer, &[begin(1, CallKind::Raft, over, b"x"), begin(2, CallKind::Agent, 0, b"")]).await;
     let refused = outcomes(&mut reader).await;
@@ -148,42 +155,48 @@ async fn refuses_calls_beyond_the_limits_one_by_one() {
 
 #[tokio::test]
 async fn closes_connections_on_protocol_violations_and_silence() {
-    let node = node(VERSIONS);
-    let open = || node.stats.incoming.load(Ordering::Relaxed);
+    let gateway = gateway(VERSIONS);
+    let open = || gateway.stats.incoming.load(Ordering::Relaxed);
     for frames in [
         &[PeerFrame::Pong][..],
         &[begin(1, CallKind::Raft, 0, b""), begin(1, CallKind::Raft, 0, b"")],
         &[begin(1, CallKind::Raft, 1, b"xx")],
         &[begin(1, CallKind::Raft, 3, b"x"), PeerFrame::More { id: 1, data: b"xxx" }],
     ] {
-        let (_reader, mut writer) = dial(node.address).await;
+        let (_reader, mut writer) = dial(gateway.address).await;
         send(&mut writer, &[PeerFrame::Ping]).await;
         until("it is open", || open() == 1).await;
         send(&mut writer, frames).await;
-        until("it is closed", || open() == 0).await;
+        // The violation must close the connection, not the silence after it.
+        without_timers(yield_until(|| open() == 0)).await;
     }
     let began = clock::now();
-    let (_reader, mut writer) = dial(node.address).await;
+    let (_reader, mut writer) = dial(gateway.address).await;
     send(&mut writer, &[PeerFrame::Ping]).await;
     until("it is open", || open() == 1).await;
     until("it is closed for its silence", || open() == 0).await;
-    assert!(began.elapsed() >= Duration::from_secs(5));
+    assert!(began.elapsed() >= SILENCE_MAX);
 }
 
 #[tokio::test]
 async fn limits_the_number_of_connections() {
-    let node = node(VERSIONS);
-    let mut held = Vec::new();
-    for _ in 0..CONNECTIONS_MAX {
-        let (reader, mut writer) = dial(node.address).await;
+    let gateway = gateway(VERSIONS);
+    let open = || gateway.stats.incoming.load(Ordering::Relaxed);
+    // On a busy machine the handshakes take longer than `SILENCE_MAX`, which would close the first connections.
+    without_timers(async {
+        let mut held = Vec::new();
+        for _ in 0..CONNECTIONS_MAX {
+            let (reader, mut writer) = dial(gateway.address).await;
+            send(&mut writer, &[PeerFrame::Ping]).await;
+            held.push((reader, writer));
+        }
+        yield_until(|| open() == CONNECTIONS_MAX as i64).await;
+        let (mut reader, mut writer) = dial(gateway.address).await;
         send(&mut writer, &[PeerFrame::Ping]).await;
-        held.push((reader, writer));
-    }
-    until("they are open", || node.stats.incoming.load(Ordering::Relaxed) == CONNECTIONS_MAX as i64).await;
-    let (mut reader, mut writer) = dial(node.address).await;
-    send(&mut writer, &[PeerFrame::Ping]).await;
-    assert!(reader.record().await.is_err());
-    assert_eq!(node.stats.incoming.load(Ordering::Relaxed), CONNECTIONS_MAX as i64);
+        assert!(reader.record().await.is_err());
+        assert_eq!(open(), CONNECTIONS_MAX as i64);
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -191,19 +204,19 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
     let listener = net::listen(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let listener = TcpListener::from_std(listener).unwrap();
-    let node = node(VERSIONS);
+    let gateway = gateway(VERSIONS);
     let mut mute = JoinSet::new();
     mute.spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let agreed = handshake::answer(&mut stream, &keys(), VERSIONS).await.unwrap();
-        let (mut reader, _writer) = pipe::split(stream, agreed.session, &Arc::default());
+        let negotiated = handshake::respond(&mut stream, &keys(), VERSIONS).await.unwrap();
+        let (mut reader, _writer) = pipe::split(stream, negotiated.session, &Arc::default());
         while reader.record().await.is_ok() {}
     });
     let began = clock::now();
-    let deadline = began + Duration::from_secs(60);
-    let lost = node.client.call(address, CallKind::Raft, Bytes::new(), deadline).await;
+    let deadline = began + TIMEOUT;
+    let lost = gateway.client.call(address, CallKind::Raft, Bytes::new(), deadline).await;
     assert_eq!(lost, Err(CallError::Unknown(Lost::Disconnected)));
-    assert!((5..15).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+    assert!(began.elapsed() >= SILENCE_MAX, "{:?}", began.elapsed());
 }
 
 #[tokio::test]

@@ -13,15 +13,16 @@ use slimfaas_runtime::clock::{self, Tick};
 use tokio::task::AbortHandle;
 
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
-use crate::pace::Pace;
+use crate::timeouts::ConnectionActivity;
 
-/// Connections beyond the budget. A new one evicts the oldest, so this many may arrive between a probe's connection and
-/// its request.
+/// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may arrive between a
+/// probe's connection and its request.
 const RESERVE: u64 = 64;
 
 /// The budget of one connection or request, released when dropped.
 pub(crate) type Admitted = Grant<(), BudgetHolder>;
 
+/// The connection budget of a gateway. Clones share it.
 #[derive(Clone)]
 pub struct Admission {
     open: Arc<Budget<(), BudgetHolder>>,
@@ -29,23 +30,25 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// `connections` limits connections, plus requests beyond the first on each.
+    /// Creates a budget of `connections`. Each request beyond the first on a connection counts as one.
     pub fn new(connections: u64) -> Self {
         Self { open: Budget::new(connections), reserve: Budget::new(RESERVE) }
     }
 
+    /// Returns the usage of the budget.
     pub fn state(&self) -> BudgetState {
         self.open.state()
     }
 
+    /// Returns the usage of the reserve for health probes.
     pub fn reserve_state(&self) -> BudgetState {
         self.reserve.state()
     }
 
     /// Admits an accepted connection, into the reserve if the budget is exhausted.
-    pub(crate) fn connection(&self, client: IpAddr, pace: &Arc<Pace>) -> Result<Admitted, Exhausted> {
+    pub(crate) fn connection(&self, client: IpAddr, activity: &Arc<ConnectionActivity>) -> Result<Admitted, Exhausted> {
         let holder = |kind| Arc::new(BudgetHolder { kind, task: Mutex::new(HolderTask::Starting) });
-        self.open.take(client, (), 1, holder(HolderKind::Connection(Arc::clone(pace)))).or_else(|_exhausted| {
+        self.open.take(client, (), 1, holder(HolderKind::Connection(Arc::clone(activity)))).or_else(|_exhausted| {
             let accepted = Tick::of(clock::now());
             self.reserve.take(client, (), 1, holder(HolderKind::Reserve(accepted)))
         })
@@ -60,13 +63,13 @@ impl Admission {
 
 /// A connection or request that holds budget. Revoking it aborts its task, which closes the connection or resets the
 /// stream.
-pub struct BudgetHolder {
+pub(crate) struct BudgetHolder {
     kind: HolderKind,
     task: Mutex<HolderTask>,
 }
 
 enum HolderKind {
-    Connection(Arc<Pace>),
+    Connection(Arc<ConnectionActivity>),
     /// A connection beyond the budget, and when it was accepted.
     Reserve(Tick),
     Request,
@@ -79,7 +82,7 @@ enum HolderTask {
 }
 
 impl BudgetHolder {
-    /// Sets the task that serves it; an upgraded connection gets a new one.
+    /// Sets the task to abort on revocation. An upgraded connection gets a new task.
     pub(crate) fn served_by(&self, task: AbortHandle) {
         let mut current = self.task.lock();
         match *current {
@@ -89,7 +92,7 @@ impl BudgetHolder {
         }
     }
 
-    /// Only health probes are served.
+    /// Returns whether the connection is in the reserve, which serves only health probes.
     pub(crate) fn is_reserve(&self) -> bool {
         matches!(self.kind, HolderKind::Reserve(_))
     }
@@ -105,8 +108,8 @@ impl Holding for BudgetHolder {
         let unused = |since: Tick| Priority::Unused(u64::MAX - since.0);
         match &self.kind {
             // Its requests hold budget of their own, and are revoked before it.
-            HolderKind::Connection(pace) if pace.is_shared() => Priority::InUse(0),
-            HolderKind::Connection(pace) => pace.unused_since().map_or(Priority::InUse(amount), unused),
+            HolderKind::Connection(activity) if activity.is_shared() => Priority::InUse(0),
+            HolderKind::Connection(activity) => activity.unused_since().map_or(Priority::InUse(amount), unused),
             HolderKind::Reserve(since) => unused(*since),
             HolderKind::Request => Priority::InUse(amount),
         }

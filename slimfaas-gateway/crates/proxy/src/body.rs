@@ -1,30 +1,20 @@
-//! Bodies in both directions, with their limits.
+//! Response bodies.
 
-use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::task::{Context, Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::Full;
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use slimfaas_runtime::clock::{self, Instant};
-use tokio::io::{AsyncRead as _, ReadBuf};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::mpsc;
-use tokio::time::Sleep;
 
-use crate::budget::Exhausted;
-use crate::budget::body::Buffer;
-use crate::direct::Client;
-use crate::io::ReadBuffers;
+use crate::headers::prepare_response;
 use crate::outcome::{OpenOutcome, RequestOutcome};
-use crate::pace::Pace;
-use crate::rejection::Rejection;
+use crate::slot::Slot;
 use crate::streams::Stream;
-use crate::upstream::{ResponseBody, ResponseFault, clean_trailers};
+use crate::upstream::ResponseFault;
+use crate::upstream::response::FunctionBody;
 
 /// A response body: the gateway's own bytes, or a function's stream.
 pub struct Body {
@@ -39,22 +29,25 @@ enum BodyKind {
     Chunks(Box<Chunks>),
 }
 
-/// Ends when the sender is dropped.
+/// A streamed body that ends when its sender is dropped.
 struct Chunks {
     receiver: mpsc::Receiver<Bytes>,
-    /// Recorded when the body is dropped.
+    /// The request's outcome, recorded when the body is dropped.
     _outcome: Option<OpenOutcome>,
 }
 
 impl Body {
+    /// Creates an empty body.
     pub fn empty() -> Self {
         Self::of(BodyKind::Full(Full::default()))
     }
 
+    /// Creates a body that is complete in memory.
     pub fn full(bytes: impl Into<Bytes>) -> Self {
         Self::of(BodyKind::Full(Full::new(bytes.into())))
     }
 
+    /// Creates a body that streams the received chunks until the sender is dropped.
     pub fn chunks(receiver: mpsc::Receiver<Bytes>) -> Self {
         Self::of(BodyKind::Chunks(Box::new(Chunks { receiver, _outcome: None })))
     }
@@ -123,399 +116,70 @@ impl HttpBody for Body {
     }
 }
 
-/// The rest of a body whose length is known, from a connection that hyper does not read.
-pub(crate) struct UnreadBody {
-    pub(crate) client: Client,
-    pub(crate) buffers: Rc<ReadBuffers>,
-}
-
-enum ClientFrames {
-    Hyper(Incoming),
-    Unread(UnreadBody),
-}
-
-/// Why the client's body ended early.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientFault {
-    #[error(transparent)]
-    Hyper(#[from] hyper::Error),
-    #[error(transparent)]
-    Connection(#[from] io::Error),
-}
-
-/// A request's body as the client sends it.
-pub struct ClientBody {
-    incoming: ClientFrames,
-    /// Of its HTTP/1.1 connection, until the body has ended.
-    pace: Option<Arc<Pace>>,
-}
-
-impl ClientBody {
-    pub(crate) fn new(incoming: Incoming, pace: Option<&Arc<Pace>>) -> Self {
-        let pace = pace.filter(|_| !incoming.is_end_stream()).cloned();
-        Self { incoming: ClientFrames::Hyper(incoming), pace }
-    }
-
-    pub(crate) fn unread(body: UnreadBody, pace: &Arc<Pace>) -> Self {
-        Self { incoming: ClientFrames::Unread(body), pace: Some(Arc::clone(pace)) }
+impl From<Bytes> for Body {
+    fn from(bytes: Bytes) -> Self {
+        Self::full(bytes)
     }
 }
 
-impl HttpBody for ClientBody {
-    type Data = Bytes;
-    type Error = ClientFault;
+/// A response body with its connection. At its end the connection returns to the pool, the slot is released and the
+/// outcome is recorded.
+pub(crate) struct ResponseBody {
+    /// The unread body; `None` once it is complete.
+    incoming: Option<FunctionBody>,
+    slot: Option<Slot>,
+    outcome: Option<RequestOutcome>,
+}
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
-        let frame = match &mut self.incoming {
-            ClientFrames::Hyper(incoming) => ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?)),
-            ClientFrames::Unread(body) => match &mut *body.client.borrow_mut() {
-                client if client.body_left() == 0 => None,
-                client => Some(ready!(client.poll_body(&body.buffers, cx)).map(Frame::data).map_err(Into::into)),
+impl ResponseBody {
+    pub(crate) fn new(incoming: FunctionBody, slot: Slot, outcome: RequestOutcome) -> Self {
+        Self { incoming: Some(incoming), slot: Some(slot), outcome: Some(outcome) }
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+        let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
+        let mut frame = incoming.poll_frame(cx);
+        match &mut frame {
+            Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
+                // The client is gone: dropping the outcome records that.
+                Some(outcome) if incoming.is_cut_by_client(fault) => drop(outcome),
+                Some(outcome) => outcome.response_cut(fault),
+                None => {}
             },
-        };
-        if frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers)) {
-            self.pace = None;
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match &self.incoming {
-            ClientFrames::Hyper(incoming) => incoming.is_end_stream(),
-            ClientFrames::Unread(body) => body.client.borrow().body_left() == 0,
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.incoming {
-            ClientFrames::Hyper(incoming) => incoming.size_hint(),
-            ClientFrames::Unread(body) => SizeHint::with_exact(body.client.borrow().body_left()),
-        }
-    }
-}
-
-impl Drop for ClientBody {
-    /// The client may still be sending when it gets its response.
-    fn drop(&mut self) {
-        if let Some(pace) = self.pace.take().filter(|_| !self.is_end_stream()) {
-            pace.body_left_unread();
-        }
-    }
-}
-
-/// Why a request body ended early.
-#[derive(Debug, thiserror::Error)]
-pub enum BodyFault {
-    #[error("the body is larger than {0} bytes")]
-    TooLarge(u64),
-    #[error("the body arrives too slowly")]
-    TooSlow,
-    #[error("no memory is left for the body")]
-    NoMemory(#[from] Exhausted),
-    #[error("the client closed the connection before the end of the body")]
-    Client(#[source] ClientFault),
-    #[error("the body is shorter than its Content-Length")]
-    Short,
-    #[error("failed to read the stored body")]
-    Stored(#[source] io::Error),
-}
-
-impl BodyFault {
-    /// The fault that made the connection to the function fail, if the body was the cause.
-    pub(crate) fn behind(error: &hyper::Error) -> Option<&Self> {
-        std::error::Error::source(error)?.downcast_ref()
-    }
-
-    /// What the client gets; `None`: there is no client any more, or none is waiting for a stored body.
-    pub(crate) fn rejection(&self) -> Option<Rejection> {
-        match self {
-            Self::TooLarge(limit) => Some(Rejection::BodyTooLarge { limit: *limit }),
-            Self::TooSlow => Some(Rejection::BodyTooSlow),
-            Self::NoMemory(_) => Some(Rejection::BuffersFull),
-            Self::Client(_) | Self::Short | Self::Stored(_) => None,
-        }
-    }
-}
-
-/// Where a body reports its fault, as [`BodyFault::rejection`] has it: hyper's HTTP/2 client does not return the cause.
-pub(crate) type FaultNote = Arc<OnceLock<Option<Rejection>>>;
-
-/// Limits of one request's body.
-#[derive(Clone, Copy, Debug)]
-pub struct BodyLimits {
-    pub bytes: u64,
-    pub bytes_per_second: u64,
-    pub grace: Duration,
-}
-
-/// A request body as it is sent to the function.
-pub struct RequestBody {
-    /// `None`: all of it is in `ahead`, or in a file.
-    incoming: Option<ClientBody>,
-    stored: Option<Box<StoredFile>>,
-    /// Buffered, and not sent yet.
-    ahead: Bytes,
-    /// Trailers that arrived while buffering.
-    trailers: Option<Frame<Bytes>>,
-    limits: BodyLimits,
-    read: u64,
-    /// Set when the gateway first waits for the client.
-    pace: Option<BodyPace>,
-    note: Option<FaultNote>,
-}
-
-/// How long the gateway has waited for the client. Time spent waiting for the function does not count.
-struct BodyPace {
-    waited: Duration,
-    waiting_since: Option<Instant>,
-    next_check: Pin<Box<Sleep>>,
-}
-
-impl RequestBody {
-    pub fn new(incoming: ClientBody, limits: BodyLimits) -> Self {
-        let incoming = Some(incoming);
-        Self { incoming, stored: None, ahead: Bytes::new(), trailers: None, limits, read: 0, pace: None, note: None }
-    }
-
-    /// A body that is in memory.
-    pub(crate) fn of(bytes: Bytes) -> Self {
-        let limits = BodyLimits { bytes: u64::MAX, bytes_per_second: 0, grace: Duration::MAX };
-        Self { incoming: None, stored: None, ahead: bytes, trailers: None, limits, read: 0, pace: None, note: None }
-    }
-
-    /// A body in a file, from its current position.
-    pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
-        Self { stored: Some(Box::new(StoredFile::new(file, bytes))), ..Self::of(Bytes::new()) }
-    }
-
-    /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was buffered.
-    pub(crate) async fn whole_within(
-        mut self,
-        limit: usize,
-        buffer: &mut Buffer,
-    ) -> Result<Result<Bytes, Self>, BodyFault> {
-        // Trailers end a body; stored bodies have none.
-        let is_whole = self.read_ahead(limit, buffer).await? || self.trailers.is_some();
-        Ok(if is_whole { Ok(self.ahead) } else { Err(self) })
-    }
-
-    /// Returns data that was not sent.
-    pub(crate) fn put_back(&mut self, data: Bytes) {
-        if !data.is_empty() {
-            self.ahead = data;
-        }
-    }
-
-    /// The next data; trailers are skipped.
-    pub(crate) async fn next_data(&mut self) -> Result<Option<Bytes>, BodyFault> {
-        if !self.ahead.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.ahead)));
-        }
-        let frame = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()?;
-        Ok(frame.and_then(|frame| frame.into_data().ok()))
-    }
-
-    /// Receives the fault, if one ends the body.
-    pub(crate) fn note(&mut self) -> FaultNote {
-        Arc::clone(self.note.get_or_insert_default())
-    }
-
-    /// Buffers up to `limit` bytes. True: this is the whole body, and `again` can copy it.
-    pub(crate) async fn read_ahead(&mut self, limit: usize, buffer: &mut Buffer) -> Result<bool, BodyFault> {
-        // Joined at once: a client may send single bytes, and each piece has an overhead.
-        let (mut kept, mut joined) = (self.ahead.len(), BytesMut::new());
-        buffer.arrival().received(kept);
-        buffer.reserve(kept as u64).await?;
-        while kept <= limit {
-            let Some(frame) = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()? else {
-                self.incoming = None;
-                break;
-            };
-            match frame.into_data() {
-                Ok(data) => {
-                    kept += data.len();
-                    buffer.arrival().received(data.len());
-                    buffer.reserve(kept as u64).await?;
-                    if kept == data.len() {
-                        self.ahead = data;
-                        continue;
-                    }
-                    // The first piece is not copied until there is a second one.
-                    joined.extend_from_slice(&std::mem::take(&mut self.ahead));
-                    joined.extend_from_slice(&data);
-                }
-                Err(trailers) => {
-                    self.trailers = Some(trailers);
-                    break;
-                }
-            }
-        }
-        if !joined.is_empty() {
-            self.ahead = joined.freeze();
-        }
-        Ok(self.incoming.is_none())
-    }
-
-    /// Copies a body that is empty or completely buffered.
-    pub(crate) fn again(&self) -> Self {
-        let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream) && self.stored.is_none();
-        debug_assert!(is_whole, "only a whole body can be copied");
-        Self::of(self.ahead.clone())
-    }
-
-    /// Ready when the body has been slower than the limit for longer than the grace period.
-    fn poll_too_slow(&mut self, cx: &mut Context<'_>) -> Poll<BodyFault> {
-        let now = clock::now();
-        let grace = self.limits.grace;
-        let pace = self.pace.get_or_insert_with(|| BodyPace {
-            waited: Duration::ZERO,
-            waiting_since: None,
-            next_check: Box::pin(tokio::time::sleep_until(now + grace)),
-        });
-        let since = *pace.waiting_since.get_or_insert(now);
-        let waited = pace.waited + now.duration_since(since);
-        if waited >= grace && self.read < waited.as_secs().saturating_mul(self.limits.bytes_per_second) {
-            return Poll::Ready(BodyFault::TooSlow);
-        }
-        if pace.next_check.deadline() <= now {
-            pace.next_check.as_mut().reset(now + grace);
-        }
-        ready!(pace.next_check.as_mut().poll(cx));
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    }
-
-    fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
-        let Some(incoming) = &mut self.incoming else {
-            let Some(stored) = &mut self.stored else { return Poll::Ready(None) };
-            return stored.poll(cx).map(|data| data.map(|data| data.map(Frame::data).map_err(BodyFault::Stored)));
-        };
-        match Pin::new(incoming).poll_frame(cx) {
-            Poll::Pending => self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
-            Poll::Ready(Some(Ok(mut frame))) => {
-                self.stop_waiting();
+            Poll::Ready(None) => self.complete(),
+            Poll::Ready(Some(Ok(frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
-                    clean_trailers(trailers);
+                    prepare_response(trailers);
                 }
-                self.read += frame.data_ref().map_or(0, |data| data.len() as u64);
-                if self.read > self.limits.bytes {
-                    return Poll::Ready(Some(Err(BodyFault::TooLarge(self.limits.bytes))));
-                }
-                Poll::Ready(Some(Ok(frame)))
             }
-            Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(BodyFault::Client(error)))),
-            Poll::Ready(None) => Poll::Ready(None),
-        }
-    }
-
-    fn stop_waiting(&mut self) {
-        let since = self.pace.as_mut().and_then(|pace| pace.waiting_since.take());
-        if let (Some(pace), Some(since)) = (&mut self.pace, since) {
-            pace.waited += since.elapsed();
-        }
-    }
-}
-
-/// The unread rest of a body in a file.
-struct StoredFile {
-    file: tokio::fs::File,
-    left: u64,
-    buffer: Vec<u8>,
-}
-
-/// Read at once per file; small enough for a thousand concurrent deliveries.
-const READ_BYTES: usize = 64 << 10;
-
-impl StoredFile {
-    fn new(file: std::fs::File, left: u64) -> Self {
-        let mut file = tokio::fs::File::from_std(file);
-        file.set_max_buf_size(READ_BYTES);
-        Self { file, left, buffer: Vec::new() }
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        let wanted = usize::try_from(self.left).unwrap_or(READ_BYTES).min(READ_BYTES);
-        if wanted == 0 {
-            return Poll::Ready(None);
-        }
-        self.buffer.resize(wanted, 0);
-        let mut buffer = ReadBuf::new(&mut self.buffer);
-        ready!(Pin::new(&mut self.file).poll_read(cx, &mut buffer))?;
-        let read = buffer.filled().len();
-        if read == 0 {
-            return Poll::Ready(Some(Err(io::ErrorKind::UnexpectedEof.into())));
-        }
-        self.left -= read as u64;
-        self.buffer.truncate(read);
-        Poll::Ready(Some(Ok(std::mem::take(&mut self.buffer).into())))
-    }
-}
-
-impl HttpBody for RequestBody {
-    type Data = Bytes;
-    type Error = BodyFault;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
-        let this = self.get_mut();
-        if !this.ahead.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.ahead)))));
-        }
-        if let Some(trailers) = this.trailers.take() {
-            return Poll::Ready(Some(Ok(trailers)));
-        }
-        let frame = this.poll_incoming(cx);
-        if let (Poll::Ready(Some(Err(fault))), Some(note)) = (&frame, &this.note) {
-            note.get_or_init(|| fault.rejection());
+            Poll::Pending => {}
         }
         frame
     }
 
+    fn complete(&mut self) {
+        self.slot = None;
+        let Some(outcome) = self.outcome.take() else { return };
+        let now = outcome.complete();
+        if let Some(incoming) = self.incoming.take() {
+            incoming.release(now);
+        }
+    }
+
     fn is_end_stream(&self) -> bool {
-        self.ahead.is_empty()
-            && self.trailers.is_none()
-            && self.incoming.as_ref().is_none_or(HttpBody::is_end_stream)
-            && self.stored.as_ref().is_none_or(|stored| stored.left == 0)
+        self.incoming.as_ref().is_none_or(FunctionBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.incoming {
-            Some(incoming) if self.ahead.is_empty() => incoming.size_hint(),
-            // `Content-Length` has the length of the whole body, if it is known.
-            Some(_) => SizeHint::default(),
-            None => {
-                SizeHint::with_exact(self.ahead.len() as u64 + self.stored.as_ref().map_or(0, |stored| stored.left))
-            }
-        }
+        self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), FunctionBody::size_hint)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::io::{Seek as _, Write as _};
-
-    use http_body_util::BodyExt as _;
-
-    use super::*;
-
-    fn file(bytes: &[u8]) -> std::fs::File {
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(bytes).unwrap();
-        file.rewind().unwrap();
-        file
-    }
-
-    #[tokio::test]
-    async fn a_file_is_a_body_of_known_length() {
-        let bytes = vec![7; 3 * READ_BYTES + 1];
-        let body = RequestBody::stored(file(&bytes), bytes.len() as u64);
-        assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(bytes.len() as u64), false));
-        assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
-        assert!(RequestBody::stored(file(b""), 0).is_end_stream());
-    }
-
-    #[tokio::test]
-    async fn a_file_that_is_too_short_is_a_fault() {
-        let body = RequestBody::stored(file(b"short"), 9);
-        assert!(matches!(body.collect().await, Err(BodyFault::Stored(_))));
+impl Drop for ResponseBody {
+    /// hyper drops a body of known length after its last byte, without polling its end.
+    fn drop(&mut self) {
+        if self.outcome.is_some() && self.is_end_stream() {
+            self.complete();
+        }
     }
 }

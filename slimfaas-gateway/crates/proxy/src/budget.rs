@@ -29,21 +29,21 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The owner of a grant, which the budget can revoke.
 pub trait Holding: Send + Sync {
-    /// Called with the budget locked: must be cheap.
+    /// Returns the revocation priority of a grant of `amount`. Runs with the budget locked, so it must be cheap.
     fn priority(&self, amount: u64) -> Priority;
 
-    /// Must release the resource at once: the budget already counts it as free.
+    /// Releases the resource at once: the budget already counts it as free.
     fn revoke(&self);
 }
 
-/// Which grant is revoked first: the greatest.
+/// Revocation order of grants: the greatest is revoked first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Never revoked: it cannot be released early, and will be released soon.
+    /// The grant is never revoked: it cannot be released early, and will be released soon.
     Pinned,
-    /// In use: only revoked for clients that hold less.
+    /// The grant is in use, and is revoked only for clients that hold less.
     InUse(u64),
-    /// Unused, such as an idle connection: revoked before grants in use, also for the same client.
+    /// The grant is unused, such as an idle connection. It is revoked before grants in use, even for the same client.
     Unused(u64),
 }
 
@@ -51,13 +51,15 @@ pub enum Priority {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the budget of {limit} is exhausted")]
 pub struct Exhausted {
+    /// The budget's limit, in the unit of its resource.
     pub limit: u64,
 }
 
+/// A total that clients share fairly. `F` keys the accounts within a client, and `H` owns a grant.
 pub struct Budget<F, H> {
     limit: AtomicU64,
     accounts: Mutex<Accounts<F, H>>,
-    /// Notified when a grant is released.
+    /// Wakes a waiter when a grant is released.
     released: Notify,
     used: AtomicU64,
     refused: AtomicU64,
@@ -65,6 +67,7 @@ pub struct Budget<F, H> {
 }
 
 impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
+    /// Creates a budget of `limit` units of a resource.
     pub fn new(limit: u64) -> Arc<Self> {
         let accounts = Mutex::new(Accounts { used: 0, clients: HashMap::new(), by_held: BTreeSet::new(), next: 0 });
         let zero = || AtomicU64::new(0);
@@ -73,6 +76,10 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
     }
 
     /// Grants `amount` to a function of a client until the grant is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the amount does not fit and no grant can be revoked for it.
     pub fn take(
         self: &Arc<Self>,
         client: IpAddr,
@@ -83,7 +90,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
         self.try_take(client, &function, amount, &holding).inspect_err(|_exhausted| self.count_refusal())
     }
 
-    /// Like `take`, but waits up to `timeout` for other grants to be released.
+    /// Grants `amount` like `take`, but waits up to `timeout` for other grants to be released.
     pub(crate) async fn take_within(
         self: &Arc<Self>,
         client: IpAddr,
@@ -159,15 +166,18 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the usage and counters for metrics.
     pub fn state(&self) -> BudgetState {
         let [refused, revoked] = [&self.refused, &self.revoked].map(|count| count.load(Ordering::Relaxed));
         BudgetState { used: self.used(), limit: self.limit(), refused, revoked }
     }
 
+    /// Returns the current limit.
     pub fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)
     }
 
+    /// Returns the sum of all grants.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
@@ -211,12 +221,16 @@ pub struct Grant<F: Clone + Eq + Hash, H: Holding> {
 }
 
 impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
-    /// Adds to the amount. Fails if the grant was revoked.
+    /// Increases the granted amount.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the grant was revoked or the budget is exhausted.
     pub fn grow(&mut self, by: u64) -> Result<(), Exhausted> {
         self.try_grow(by).inspect_err(|_exhausted| self.budget.count_refusal())
     }
 
-    /// Like `grow`, but waits up to `timeout` for other grants to be released.
+    /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released.
     pub(crate) async fn grow_within(&mut self, by: u64, timeout: Duration) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
         budget.within(timeout, || self.try_grow(by)).await
@@ -245,14 +259,17 @@ impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
         self.client
     }
 
+    /// Returns the key of the account within the client.
     pub fn function(&self) -> &F {
         &self.function
     }
 
+    /// Returns the granted amount.
     pub fn amount(&self) -> u64 {
         self.amount
     }
 
+    /// Returns the owner of the grant.
     pub fn holding(&self) -> &Arc<H> {
         &self.holding
     }
@@ -276,6 +293,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
+    /// Returns whether the grant was revoked.
     pub fn is_revoked(&self) -> bool {
         self.is_revoked.load(Ordering::Acquire)
     }
@@ -319,7 +337,7 @@ struct ClientAccount<F, H> {
 struct FunctionAccount<H> {
     held: u64,
     grants: BTreeMap<u64, (u64, Arc<H>)>,
-    /// Where the last comparison of grants ended.
+    /// Id of the grant at which the last comparison ended.
     compared_to: u64,
 }
 
@@ -354,7 +372,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Accounts<F, H> {
         self.used += amount;
     }
 
-    /// `None`: already closed.
+    /// Removes a grant and returns its owner, or `None` if it was already removed.
     fn close(&mut self, address: IpAddr, name: &F, id: u64) -> Option<Arc<H>> {
         let client = self.clients.get_mut(&address)?;
         let function = client.functions.get_mut(name)?;
@@ -456,7 +474,7 @@ mod tests {
         assert_eq!(heavy.each_ref().map(|grant| grant.holding().is_revoked()), [false, true]);
         assert!(!light.holding().is_revoked() && !newcomer.holding().is_revoked());
         assert_eq!(budget.used(), 7);
-        // What was revoked is free already.
+        // A revoked grant was already released.
         drop(heavy);
         assert_eq!(budget.used(), 4);
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use http::{HeaderMap, HeaderName, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, Verdict};
-use slimfaas_model::caller::Caller;
+use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::network::IpNetwork;
 use slimfaas_runtime::clock::Tick;
 use slimfaas_runtime::drain;
@@ -22,11 +22,10 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
 use crate::admission::Admitted;
-use crate::dashboard::is_from_dashboard;
-use crate::pace::Pace;
+use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
-use crate::router::{OwnRoute, Route};
 use crate::streams::{Stream, Streams};
+use crate::timeouts::ConnectionActivity;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -40,14 +39,14 @@ pub(crate) struct Connection {
     /// The kernel's answer when the connection was accepted. The identity is fixed; its permissions are looked up per
     /// request.
     kernel: Option<CallerReply>,
-    /// Identified by address, if the kernel has no answer.
+    /// The caller identified by address, used if the kernel has no answer.
     by_address: OnceCell<Caller>,
-    /// Where its last request was counted.
+    /// The counters that the last request used.
     counted: RefCell<Option<Counted>>,
-    pub(crate) pace: Arc<Pace>,
+    pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
-    /// Held by HTTP/2 connections with wide windows, and until the protocol is known.
+    /// Permit for wide HTTP/2 windows, also held until the protocol is known.
     wide_windows: Cell<Option<OwnedSemaphorePermit>>,
     pub(crate) admitted: Admitted,
     /// HTTP/2 requests.
@@ -61,7 +60,7 @@ impl Connection {
         peer: SocketAddr,
         local: SocketAddr,
         drain: drain::Watch,
-        pace: Arc<Pace>,
+        activity: Arc<ConnectionActivity>,
         admitted: Admitted,
     ) -> Self {
         // A dual-stack listener reports IPv4 peers as `::ffff:a.b.c.d`.
@@ -76,7 +75,7 @@ impl Connection {
             kernel: ask_kernel(core, stream),
             by_address: OnceCell::new(),
             counted: RefCell::default(),
-            pace,
+            activity,
             drain,
             wide_windows: Cell::new(Arc::clone(&core.gateway.h2_windows).try_acquire_owned().ok()),
             admitted,
@@ -84,21 +83,22 @@ impl Connection {
         }
     }
 
-    /// Whether it was accepted on the dashboard's port.
-    pub(crate) fn is_dashboard(&self) -> bool {
-        self.core.gateway.dashboard.port == Some(self.local.port())
+    /// Returns the guard of the port on which the connection was accepted, if it has one.
+    pub(crate) fn guard(&self) -> Option<&dyn PortGuard> {
+        let (port, guard) = self.core.gateway.guarded_port.as_ref()?;
+        (*port == self.local.port()).then_some(&**guard)
     }
 
-    /// Whether its requests may be served by `direct`.
-    pub(crate) fn may_be_direct(&self) -> bool {
+    /// Returns whether its requests may take the fast path.
+    pub(crate) fn allows_fast_path(&self) -> bool {
         let gateway = &self.core.gateway;
-        gateway.direct_calls
+        gateway.fast_path
             && !gateway.pages.checks_all()
-            && !self.is_dashboard()
+            && self.guard().is_none()
             && !self.admitted.holding().is_reserve()
     }
 
-    /// Called before the first request.
+    /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first request.
     pub(crate) fn has_wide_windows(&self) -> bool {
         let permit = self.wide_windows.take();
         let is_wide = permit.is_some();
@@ -106,30 +106,27 @@ impl Connection {
         is_wide
     }
 
-    /// Called for HTTP/1.1, which has no windows.
+    /// Releases the permit for wide windows, which HTTP/1.1 does not need.
     pub(crate) fn release_windows(&self) {
         drop(self.wide_windows.take());
     }
 
-    /// Rejects requests over the limit, except health probes.
-    pub(crate) fn admit<'r>(&self, route: Route<'r>, stream: Option<&Stream>) -> Result<Route<'r>, Rejection> {
-        if matches!(route, Route::Own(OwnRoute::Health | OwnRoute::Ready)) {
-            return Ok(route);
-        }
+    /// Counts a request against the connection budget, and rejects it if that is exhausted.
+    pub(crate) fn admit(&self, stream: Option<&Stream>) -> Result<(), Rejection> {
         if self.admitted.holding().is_reserve() {
             return Err(Rejection::TooManyConnections);
         }
-        if let Some(stream) = stream.filter(|_| self.pace.is_shared())
+        if let Some(stream) = stream.filter(|_| self.activity.is_shared())
             && let Some(task) = stream.task()
         {
             let admitted = self.core.gateway.admission.request(self.peer.ip(), task);
             stream.hold(admitted.map_err(|_exhausted| Rejection::TooManyConnections)?);
         }
-        Ok(route)
+        Ok(())
     }
 
-    /// Whether the connection closes after the current response. HTTP/2 clients get a GOAWAY frame instead, which loses
-    /// no request.
+    /// Returns whether the connection closes after the current response. HTTP/2 clients get a GOAWAY frame instead,
+    /// which loses no request.
     pub(crate) fn is_last(&self) -> bool {
         self.core.gateway.leaving.load(Ordering::Relaxed) || self.admitted.holding().is_reserve()
     }
@@ -145,7 +142,7 @@ impl Connection {
         self.client_behind(last)
     }
 
-    /// The same; `forwarded` is the value of the last `X-Forwarded-For`.
+    /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
     pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
         forwarded_client(self.peer.ip(), forwarded, &self.core.gateway.trusted_proxies)
     }
@@ -153,34 +150,35 @@ impl Connection {
     /// Identifies the sender of the request. Without the kernel's answer the first call may take milliseconds; the
     /// result is cached.
     pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
-        if is_from_dashboard(head) {
+        // A port's guard has authorized the request.
+        if head.extensions.get::<Access>().is_some() {
             return Caller::Gateway;
         }
         match self.workload().await {
             Caller::Outside => Caller::Outside,
             _ if self.core.gateway.pages.is_foreign(head) => Caller::Page,
-            proven => proven,
+            caller => caller,
         }
     }
 
-    /// The workload at the other end of the connection, if it is known without waiting. Who wrote the request is another
-    /// question if that is a browser.
+    /// Returns the workload at the other end of the connection, if it is known without waiting. If that runs a browser,
+    /// the request may still come from a cross-site page.
     pub(crate) fn workload_now(&self) -> Option<Caller> {
         let kernel = self.kernel_workload();
-        let proof = if kernel.is_some() { IdentitySource::Kernel } else { IdentitySource::Address };
+        let source = if kernel.is_some() { IdentitySource::Kernel } else { IdentitySource::Address };
         let caller = kernel.or_else(|| self.known_caller())?;
-        self.core.gateway.stats.proven(proof);
+        self.core.gateway.stats.record_identity(source);
         Some(caller)
     }
 
     async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
-            gateway.stats.proven(IdentitySource::Kernel);
+            gateway.stats.record_identity(IdentitySource::Kernel);
             return caller;
         }
-        gateway.stats.proven(IdentitySource::Address);
-        // Anew for each request: a pod can be known later than its first call, and its address can go to another one.
+        gateway.stats.record_identity(IdentitySource::Address);
+        // Not cached: a pod may become known after its first call, and its address may be reused.
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;
         }
@@ -191,7 +189,8 @@ impl Connection {
     fn kernel_workload(&self) -> Option<Caller> {
         let (reply, identities) = (self.kernel.as_ref()?, self.core.gateway.identities.as_ref()?);
         Some(match Verdict::from_u32(reply.verdict) {
-            // The tag is authentic. Permissions follow from the gateway's current view, not from the agent's at connect time.
+            // The tag is authentic. Permissions follow from the gateway's current view, not from the agent's at connect
+            // time.
             Some(Verdict::Known | Verdict::Foreign) => identities.caller(reply.identity.0),
             Some(Verdict::Untagged | Verdict::Forged) | None => Caller::Outside,
         })
@@ -203,7 +202,7 @@ impl Connection {
         known.or_else(|| self.by_address.get().cloned())
     }
 
-    /// Counts a request of this connection among those of its caller, who is looked up once and never waited for.
+    /// Counts a request for the connection's caller, which is looked up once and without waiting.
     pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
         let mut counted = self.counted.borrow_mut();
         if let Some(Counted { live, by }) = &*counted
@@ -239,7 +238,7 @@ fn forwarded_client<'a>(peer: IpAddr, forwarded: impl FnOnce() -> Option<&'a str
     address.unwrap_or(peer)
 }
 
-/// One system call per connection, if identities are configured.
+/// Queries the kernel for the caller if identities are configured, with one system call per connection.
 fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
     core.gateway.identities.as_ref()?;
     match kernel_caller(stream) {
@@ -248,7 +247,7 @@ fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
             Some(reply)
         }
         Ok(None) => {
-            core.gateway.stats.untold();
+            core.gateway.stats.record_no_agent();
             None
         }
         Err(error) => {

@@ -6,8 +6,8 @@ use slimfaas_config::CorsOrigins;
 
 use crate::body::Body;
 
-/// Answers a preflight request; `None` for all others.
-pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts) -> Option<Response<Body>> {
+/// Answers a preflight request, with a denial unless the route `allows_cors`. Returns `None` for other requests.
+pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts, allows_cors: bool) -> Option<Response<Body>> {
     if head.method != Method::OPTIONS {
         return None;
     }
@@ -16,7 +16,7 @@ pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts) -> Option<
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    if is_readable_by_pages(head.uri.path()) && allow(origins, origin, headers) {
+    if allows_cors && allow(origins, origin, headers) {
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, wanted);
         if let Some(names) = head.headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
@@ -26,24 +26,17 @@ pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts) -> Option<
 }
 
 /// Allows `origin` to read the response, unless the function has sent its own CORS headers.
-pub(crate) fn annotate(origins: &CorsOrigins, path: &str, origin: &HeaderValue, headers: &mut HeaderMap) {
-    if is_readable_by_pages(path) && !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) {
+pub(crate) fn annotate(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) {
+    if !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) {
         allow(origins, origin, headers);
     }
 }
 
-/// What lets the pages of `origin` read the response to a call of a function.
+/// Returns the headers that allow `origin` to read a function's response.
 pub(crate) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap {
     let mut headers = HeaderMap::new();
     allow(origins, origin, &mut headers);
     headers
-}
-
-/// Queued requests contain tokens and cookies of other callers, so no other origin may read them, even if listed. The
-/// history of a function names its callers, and its log may contain anything.
-fn is_readable_by_pages(path: &str) -> bool {
-    let is_detail = path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'));
-    !path.starts_with("/async-functions/") && !is_detail
 }
 
 fn allow(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) -> bool {
@@ -75,7 +68,7 @@ mod tests {
             .header("access-control-request-headers", "x-one, x-two")
             .body(())
             .expect("a valid request");
-        let response = preflight(origins, &request.into_parts().0).expect("a preflight");
+        let response = preflight(origins, &request.into_parts().0, true).expect("a preflight");
         assert_eq!(response.status(), StatusCode::NO_CONTENT);
         response.headers().clone()
     }
@@ -102,26 +95,22 @@ mod tests {
     #[test]
     fn a_plain_options_call_goes_to_the_function() {
         let request = http::Request::options("/function/f").header("origin", "https://a").body(()).expect("valid");
-        assert!(preflight(&CorsOrigins::Any, &request.into_parts().0).is_none());
+        assert!(preflight(&CorsOrigins::Any, &request.into_parts().0, true).is_none());
     }
 
     #[test]
     fn keeps_the_functions_own_headers() {
         let mut headers = HeaderMap::new();
         headers.insert("access-control-allow-origin", HeaderValue::from_static("https://own.example"));
-        annotate(&CorsOrigins::Any, "/function/f", &HeaderValue::from_static("https://a.example"), &mut headers);
+        annotate(&CorsOrigins::Any, &HeaderValue::from_static("https://a.example"), &mut headers);
         assert_eq!(headers["access-control-allow-origin"], "https://own.example");
     }
 
     #[test]
-    fn no_page_reads_stored_requests() {
-        let path = "/async-functions/f/dead-letters";
-        let request = http::Request::options(path).header("origin", "https://a.example");
+    fn denies_preflights_for_same_origin_routes() {
+        let request = http::Request::options("/async-functions/f/dead-letters").header("origin", "https://a.example");
         let request = request.header("access-control-request-method", "DELETE").body(()).expect("a valid request");
-        let response = preflight(&CorsOrigins::Any, &request.into_parts().0).expect("a preflight");
+        let response = preflight(&CorsOrigins::Any, &request.into_parts().0, false).expect("a preflight");
         assert!(response.headers().is_empty(), "{:?}", response.headers());
-        let mut headers = HeaderMap::new();
-        annotate(&CorsOrigins::Any, path, &HeaderValue::from_static("https://a.example"), &mut headers);
-        assert!(headers.is_empty(), "{headers:?}");
     }
 }

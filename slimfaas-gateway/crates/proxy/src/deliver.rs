@@ -12,33 +12,39 @@ use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{CONNECT_ATTEMPTS_MAX, Core};
-use crate::body::RequestBody;
 use crate::rejection::Rejection;
+use crate::request_body::RequestBody;
 use crate::slot;
-use crate::trace::{self, DeliveryMarks};
+use crate::trace::{self, AttemptTrace};
 use crate::upstream::{self, ForwardFailure, Outbound};
 
-/// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and its
-/// timeout.
+/// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and
+/// its timeout.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// One attempt to deliver a queued request.
 pub struct Delivery {
+    /// The function to call.
     pub function: FunctionId,
+    /// The request head as the function receives it.
     pub head: request::Parts,
+    /// The request body.
     pub body: Content,
-    /// From sending the request to the whole response.
+    /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
-    /// Dropped without a report if the core ends first, or aborts the attempt at the drain's deadline.
+    /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the drain deadline.
     pub report: oneshot::Sender<Delivered>,
 }
 
-/// A stored body.
+/// The body of a queued request.
 pub enum Content {
+    /// A body in memory.
     Whole(Bytes),
-    /// From the file's current position.
+    /// A body in a file.
     File {
+        /// The open file, positioned at the start of the body.
         file: std::fs::File,
+        /// Length of the body in bytes.
         bytes: u64,
     },
 }
@@ -46,11 +52,13 @@ pub enum Content {
 /// The outcome of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivered {
+    /// The function responded with this status code.
     Status(u16),
+    /// The function did not respond within the timeout.
     TimedOut,
-    /// It was sent, and there was no response.
+    /// The request was sent and got no response, for this reason.
     Failed(String),
-    /// There was no free slot, or no replica accepted it: nothing was sent.
+    /// Nothing was sent: no slot was free, or no replica accepted a connection.
     Unsent,
 }
 
@@ -82,7 +90,7 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
             let delivered = tokio::select! {
                 biased; // a finished attempt counts
                 delivered = attempt(&core, &function, outbound, timeout, &mut trace) => delivered,
-                // Not the function's failure: without a report the attempt is repeated, and costs no try.
+                // Not the function's failure: without a report the attempt is repeated, and does not count.
                 () = drain.forced() => return,
             };
             trace::end_delivery(&core.gateway, trace, result_of(&delivered));
@@ -106,7 +114,7 @@ async fn attempt(
     id: &FunctionId,
     mut outbound: Box<Outbound>,
     timeout: Duration,
-    trace: &mut DeliveryMarks,
+    trace: &mut AttemptTrace,
 ) -> Delivered {
     let (table, limits) = (&core.gateway.table, &core.gateway.limits);
     let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);

@@ -6,30 +6,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
-use http::{HeaderName, HeaderValue, Response, StatusCode, header, request};
+use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Body as _;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
-use slimfaas_model::request::StoredHead;
+use slimfaas_model::request::PayloadHead;
 use slimfaas_table::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use super::{admit, body_limits};
 use crate::Gateway;
-use crate::body::{Body, BodyLimits, ClientBody, RequestBody};
+use crate::body::Body;
 use crate::budget::body::{Buffer, Purpose};
 use crate::caller::Connection;
+use crate::headers::ELEMENT_ID;
 use crate::outcome::RequestOutcome;
 use crate::rejection::Rejection;
+use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::{Callback, FunctionCall};
 use crate::trace;
 use crate::upstream::{self, ForwardFailure};
-
-/// The id of the queued request, for callers and functions.
-pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id");
-
-/// How often its function was tried, this time included.
-pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
 
 /// Largest body in the log; larger ones are stored in files. A log entry delays those behind it, and the store limits
 /// its size, headers included.
@@ -37,10 +33,11 @@ pub const LOGGED_BODY_BYTES_MAX: usize = 192 * 1024;
 
 /// A request to be stored.
 pub struct Accepted {
+    /// The called function.
     pub function: Arc<Function>,
-    /// As the function will get it, except for the headers of each delivery.
-    pub head: StoredHead,
-    /// Empty if the body was uploaded separately.
+    /// The head as the function will receive it, without the headers of each attempt.
+    pub head: PayloadHead,
+    /// The body; empty if it was uploaded separately.
     pub body: Bytes,
 }
 
@@ -49,7 +46,11 @@ pub trait Intake: Send + Sync + 'static {
     /// The largest body that can be stored.
     fn body_bytes_max(&self) -> u64;
 
-    /// Whether a request with a body of this size would be accepted. Called before the body is read.
+    /// Checks that a request with a body of `bytes` would be accepted, before the body is read.
+    ///
+    /// # Errors
+    ///
+    /// Returns the rejection that storing the request would cause, such as a full queue.
     fn has_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection>;
 
     /// Resolves with the request's id once it is on the disks of a majority.
@@ -66,7 +67,7 @@ pub trait Intake: Send + Sync + 'static {
 
     /// Completes a request that `function` answered with 202. Ignores unknown ids and those of other functions'
     /// requests.
-    fn called_back<'a>(&'a self, function: &'a FunctionId, element: &'a str, succeeded: bool) -> IntakeFuture<'a, ()>;
+    fn called_back<'a>(&'a self, function: &'a FunctionId, id: &'a str, succeeded: bool) -> IntakeFuture<'a, ()>;
 }
 
 /// A body that is being stored. Dropping it removes what was written.
@@ -78,21 +79,18 @@ pub trait BodyUpload: Send {
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, String>;
 }
 
+/// The pending result of an [`Intake`] or [`BodyUpload`] operation.
 pub type IntakeFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
 
-/// `/async-function/{name}/…`
+/// Queues an authorized call. The function's own path starts at byte `path_offset` of the request's path.
 pub(crate) async fn serve(
     connection: &Connection,
-    call: FunctionCall<'_>,
+    function: Arc<Function>,
+    path_offset: usize,
     mut head: request::Parts,
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
-    let function = match admit(connection, &call, &head).await {
-        Ok(function) => function,
-        Err(rejection) => return outcome.reject(rejection),
-    };
-    outcome.set_function(&function);
     let gateway = &connection.core.gateway;
     let declared = body.size_hint().exact();
     let (intake, limits) = match prepare(gateway, &function, declared) {
@@ -100,16 +98,16 @@ pub(crate) async fn serve(
         Err(rejection) => return outcome.reject(rejection),
     };
     let client = connection.client(&head.headers);
-    upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
+    upstream::prepare(&mut head, path_offset, connection.peer_header(), &[]);
     let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let (_context, traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name);
     if let Some(value) = traceparent {
         head.headers.insert(TRACEPARENT, value);
     }
-    // The function gets the endpoint's.
+    // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);
     let headers: Vec<_> = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let head = StoredHead::new(head.method.as_str(), target, &headers);
+    let head = PayloadHead::new(head.method.as_str(), target, &headers);
     let request = Accepted { function, head, body: Bytes::new() };
     let stored = store(gateway, intake, client, request, declared, RequestBody::new(body, limits)).await;
     answer(stored, outcome)
@@ -130,7 +128,7 @@ pub(crate) fn prepare<'a>(
     Ok((intake, BodyLimits { bytes: limit, ..body_limits(&gateway.limits) }))
 }
 
-/// `stored`: the id of the queued request.
+/// Responds with 202 and the id of the queued request, or with the failure.
 pub(crate) fn answer(stored: Result<String, ForwardFailure>, mut outcome: RequestOutcome) -> Response<Body> {
     match stored {
         Ok(id) => {
@@ -190,7 +188,7 @@ async fn upload(
     Ok(upload.finish(request).await?)
 }
 
-/// `/async-function-callback/{name}/{element}/{status}` (reference §1.9). The body is ignored.
+/// Serves `/async-function-callback/{name}/{id}/{status}`. The body is ignored.
 pub(crate) async fn serve_callback(
     connection: &Connection,
     callback: Callback<'_>,
@@ -204,7 +202,7 @@ pub(crate) async fn serve_callback(
     };
     let Some(intake) = &connection.core.gateway.intake else { return outcome.reject(Rejection::QueueUnavailable) };
     let succeeded = callback.status.eq_ignore_ascii_case("success");
-    match intake.called_back(&function.id, callback.element, succeeded).await {
+    match intake.called_back(&function.id, callback.id, succeeded).await {
         Ok(()) => outcome.answer(Response::new(Body::empty())),
         Err(rejection) => outcome.reject(rejection),
     }

@@ -1,4 +1,4 @@
-//! Names of events, validation of CloudEvents, and files for bodies. `proxy::publish` delivers events.
+//! Event names, CloudEvents validation, and files for event bodies. [`crate::publish`] delivers events.
 
 pub(crate) mod cloud_event;
 pub(crate) mod name;

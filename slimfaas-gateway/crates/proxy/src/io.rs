@@ -12,11 +12,11 @@ use slimfaas_runtime::net::TcpStream;
 use tokio::io::AsyncWrite;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
-/// Read at once: a body of 64 KiB with its head.
+/// Size of a read buffer in bytes: a body of 64 KiB with its head.
 const READ_BYTES: usize = 72 * 1024;
-/// Below this, the rest of a buffer is not worth a system call.
+/// Minimum free bytes in a buffer that are worth a system call.
 const READ_BYTES_MIN: usize = 4 * 1024;
-/// Unused buffers of a core.
+/// Maximum number of unused buffers per core.
 const KEPT_MAX: usize = 16;
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ impl ReadBuffers {
         buffer
     }
 
-    /// Other references to parts of the buffer stay valid.
+    /// Returns a buffer to the pool. Other references to parts of it stay valid.
     pub(crate) fn put(&self, mut buffer: BytesMut) {
         let mut kept = self.0.borrow_mut();
         if kept.len() < KEPT_MAX {
@@ -39,7 +39,7 @@ impl ReadBuffers {
         }
     }
 
-    /// Appends up to `limit` bytes of what has arrived to `input`. Zero: the other side sends no more.
+    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of stream.
     pub(crate) fn poll_read(
         &self,
         stream: &mut TcpStream,
@@ -59,7 +59,8 @@ impl ReadBuffers {
         read
     }
 
-    /// Removes the first bytes of a buffer. Few are copied: a part would keep the whole buffer in use.
+    /// Removes the first `length` bytes of a buffer. Small amounts are copied, since a slice would pin the whole
+    /// buffer.
     pub(crate) fn detach(input: &mut BytesMut, length: usize) -> Bytes {
         if length >= READ_BYTES / 2 {
             return input.split_to(length).freeze();

@@ -1,50 +1,56 @@
-//! The traffic plane: the life of a request, from its head to its outcome. `serve_request` reads top to bottom.
+//! The HTTP data path: the life of a request, from its head to its outcome.
+//!
+//! Read it in this order:
+//!
+//! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and [`budget`].
+//! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`], [`upstream`].
+//!    Each stage can end the request with a [`rejection`]; `outcome` logs and counts it.
+//! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
+//! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
+//! 5. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
 //!
 //! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod admission;
 pub mod body;
 pub mod budget;
 mod caller;
 mod cors;
-pub mod dashboard;
 pub mod deliver;
-pub mod direct;
-pub mod documents;
 pub mod enqueue;
 pub mod events;
+pub mod fast_path;
+pub mod headers;
 mod io;
-pub mod jobs;
 pub mod listener;
-pub(crate) mod outcome;
-mod pace;
+mod outcome;
+pub mod own;
 pub mod pages;
+pub mod port_guard;
 pub mod publish;
 pub mod rejection;
+pub mod request_body;
+mod respond;
 mod retry;
 pub mod router;
 pub mod slot;
 mod streams;
-pub mod token;
+mod timeouts;
 mod trace;
 pub mod upstream;
 pub mod visibility;
 mod wake;
 
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
-use slimfaas_model::caller::{Access, Caller};
-use slimfaas_model::function::FunctionId;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{Instant, Tick};
@@ -56,77 +62,56 @@ use slimfaas_telemetry::traffic::TrafficStats;
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
-use crate::body::{Body, BodyLimits, ClientBody, RequestBody};
-use crate::budget::Exhausted;
-use crate::budget::body::{BodyMemory, Revoked};
+use crate::body::Body;
+use crate::budget::body::BodyMemory;
 use crate::caller::Connection;
 use crate::outcome::RequestOutcome;
-use crate::pages::{Pages, Untrusted};
+use crate::own::OwnRoutes;
+use crate::pages::Pages;
+use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
-use crate::router::{FunctionCall, OperatorRoute, OwnRoute, QueueRoute, Route};
+use crate::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::router::{FunctionCall, Route};
 use crate::slot::Slot;
 use crate::streams::{Stream, StreamExecutor};
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Offer, Outbound, UpstreamResponse};
 
-/// The routes that the gateway answers itself. `api` implements them, which `proxy` does not import.
-pub trait OwnRoutes: Send + Sync + 'static {
-    fn answer<'a>(&'a self, route: OwnRoute<'a>) -> LocalBoxFuture<'a, Response<Body>>;
-
-    /// The function of this name that has a stored queue, whether or not it still exists.
-    fn find_queue(&self, name: &str) -> Option<FunctionId>;
-
-    /// The caller is already authorized to see and change the function's queue.
-    fn answer_queue<'a>(
-        &'a self,
-        function: &'a FunctionId,
-        route: QueueRoute<'a>,
-    ) -> LocalBoxFuture<'a, Response<Body>>;
-
-    /// The caller is already authorized.
-    fn answer_operator<'a>(&'a self, route: OperatorRoute<'a>) -> LocalBoxFuture<'a, Response<Body>>;
-
-    /// The status, as server-sent events.
-    fn stream_status(&self, client: IpAddr, access: Access, changes: bool) -> Response<Body>;
-
-    /// Authorizes the caller itself.
-    fn answer_job<'a>(&'a self, call: jobs::JobCall<'a>) -> LocalBoxFuture<'a, Response<Body>>;
-
-    fn answer_document<'a>(&'a self, call: documents::DocumentCall<'a>) -> LocalBoxFuture<'a, Response<Body>>;
-
-    /// The job that a request with a body is for, if it exists and the caller may start runs of it.
-    fn find_job(&self, name: &str, caller: &Caller, is_admin: bool) -> Result<FunctionId, Rejection>;
-}
-
 /// State shared by all cores.
 pub struct Gateway {
+    /// The budget of client connections.
     pub admission: Admission,
+    /// The current functions and their endpoints.
     pub table: Arc<Table>,
+    /// Identifies callers by their address.
     pub callers: Arc<dyn CallerIndex>,
     /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over `callers`.
     pub identities: Option<Arc<dyn IdentityIndex>>,
+    /// Reports calls to the scaler, which wakes functions.
     pub wake: Arc<dyn slimfaas_table::wake::Wake>,
+    /// Answers all requests that are not for a function.
     pub own: Arc<dyn OwnRoutes>,
     /// Stores asynchronous calls; `None`: this gateway has no store.
     pub intake: Option<Arc<dyn enqueue::Intake>>,
+    /// Limits and state of event delivery.
     pub events: Arc<publish::Events>,
     /// Memory for bodies that are buffered before they are forwarded or stored.
     pub body_memory: Arc<BodyMemory>,
+    /// Trusted origins and host names.
     pub pages: Pages,
-    /// Plain calls are served by `direct`.
-    pub direct_calls: bool,
-    /// `None`: there are no administrators.
-    pub admin: Option<Arc<token::RoleToken>>,
-    pub dashboard: dashboard::Dashboard,
+    /// Enables [`fast_path`].
+    pub fast_path: bool,
+    /// A listening port with access control of its own, and its guard.
+    pub guarded_port: Option<(u16, Box<dyn PortGuard>)>,
+    /// Size limits and timeouts of requests and connections.
     pub limits: Limits,
-    /// The largest body of a request about jobs.
-    pub job_request_bytes: u64,
     /// Permits for HTTP/2 connections with wide windows: [`listener::H2_WIDE_WINDOWS`].
     pub h2_windows: Arc<Semaphore>,
-    /// Their `X-Forwarded-For` names the client that a request is accounted to.
+    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Traffic counters for metrics.
     pub stats: Arc<TrafficStats>,
-    /// `None`: no traces are exported.
+    /// Records spans; `None` if no traces are exported.
     pub tracer: Option<Arc<Tracer>>,
     /// The process is shutting down: responses ask clients to close the connection.
     pub leaving: AtomicBool,
@@ -138,10 +123,10 @@ pub(crate) struct Core {
     pool: Rc<upstream::Pool>,
     streams: StreamExecutor,
     buffers: Rc<io::ReadBuffers>,
-    date: direct::HttpDate,
+    date: fast_path::HttpDate,
 }
 
-/// Connection attempts per request, and the pause after all endpoints have refused (reference §1.7).
+/// Connection attempts per request, and the pause after all endpoints have refused.
 const CONNECT_ATTEMPTS_MAX: u32 = 10;
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -155,11 +140,11 @@ pub(crate) async fn serve_request(
     let gateway = &connection.core.gateway;
     let (mut head, body) = request.into_parts();
     let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-    let is_dashboard = connection.is_dashboard();
-    // No page of another origin may use the dashboard's port.
-    let origin = head.headers.get(header::ORIGIN).filter(|_| !is_dashboard).cloned();
+    let guard = connection.guard();
+    // No page of another origin may use a guarded port.
+    let origin = head.headers.get(header::ORIGIN).filter(|_| guard.is_none()).cloned();
     let is_http1 = head.version < Version::HTTP_2;
-    let body = ClientBody::new(body, is_http1.then_some(&connection.pace));
+    let body = ClientBody::new(body, is_http1.then_some(&connection.activity));
     let outcome = {
         let parent = head.headers.get(TRACEPARENT);
         RequestOutcome::begin(&connection, &head.method, !is_http1, target.path(), parent)
@@ -171,42 +156,36 @@ pub(crate) async fn serve_request(
         }
         return outcome.reject(Rejection::Untrusted(untrusted));
     }
-    if let Some(preflight) = origin.as_ref().and_then(|_| cors::preflight(&gateway.pages.cors, &head)) {
+    let allows_cors = origin.is_some() && !gateway.own.is_same_origin_only(target.path());
+    if let Some(preflight) = origin.as_ref().and_then(|_| cors::preflight(&gateway.pages.cors, &head, allows_cors)) {
         return outcome.answer(preflight);
     }
     let mut route = well_formed(&head).and_then(|()| router::route(&head.method, &target));
-    if is_dashboard {
-        route = dashboard::authorize(gateway, &mut head, route);
+    if let Some(guard) = guard {
+        route = guard.authorize(&gateway.pages, &mut head, route);
     }
-    let mut response = match route.and_then(|route| connection.admit(route, stream.as_deref())) {
-        Ok(Route::Function(call)) => serve_call(&connection, call, head, body, outcome).await,
+    // Own routes admit themselves, because health probes are exempt.
+    if !matches!(route, Ok(Route::Own) | Err(_))
+        && let Err(rejection) = connection.admit(stream.as_deref())
+    {
+        route = Err(rejection);
+    }
+    let is_async = matches!(route, Ok(Route::Async(_)));
+    let mut response = match route {
+        Ok(Route::Function(call) | Route::Async(call)) => {
+            serve_call(&connection, call, is_async, head, body, outcome).await
+        }
         // Boxed to keep the future of synchronous calls small.
-        Ok(Route::Async(call)) => Box::pin(enqueue::serve(&connection, call, head, body, outcome)).await,
         Ok(Route::Callback(callback)) => Box::pin(enqueue::serve_callback(&connection, callback, &head, outcome)).await,
         Ok(Route::Event(call)) => Box::pin(publish::serve(&connection, call, head, body, outcome)).await,
-        Ok(Route::Queue(route)) => match admit_administration(&connection, route.name, &head).await {
-            Ok(function) => outcome.answer(gateway.own.answer_queue(&function, route).await),
-            Err(rejection) => outcome.reject(rejection),
-        },
-        Ok(Route::Job(route)) => Box::pin(jobs::serve(&connection, route, head, body, outcome)).await,
-        Ok(Route::Document(query)) => Box::pin(documents::serve(&connection, query, &head, outcome)).await,
-        Ok(Route::Own(route)) => outcome.answer(gateway.own.answer(route).await),
-        Ok(Route::Stream { changes }) => {
-            let client = connection.client(&head.headers);
-            outcome.answer(gateway.own.stream_status(client, gateway.access(&head), changes))
-        }
-        Ok(Route::Operator(route)) if gateway.is_authorized(&head) => {
-            outcome.answer(gateway.own.answer_operator(route).await)
-        }
-        Ok(Route::Operator(_)) => outcome.reject(Rejection::NotFound),
-        Ok(Route::File(file)) => outcome.answer(file.respond(&head)),
+        Ok(Route::Own) => Box::pin(own::serve(&connection, stream.as_deref(), &head, &target, body, outcome)).await,
         Err(rejection) => outcome.reject(rejection),
     };
-    if let Some(origin) = origin {
-        cors::annotate(&gateway.pages.cors, target.path(), &origin, response.headers_mut());
+    if allows_cors && let Some(origin) = &origin {
+        cors::annotate(&gateway.pages.cors, origin, response.headers_mut());
     }
-    if is_dashboard {
-        dashboard::protect(response.headers_mut());
+    if let Some(guard) = guard {
+        guard.protect(response.headers_mut());
     }
     if is_http1 && connection.is_last() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -217,10 +196,11 @@ pub(crate) async fn serve_request(
     response
 }
 
-/// Serves a synchronous call.
+/// Authorizes a function call, then forwards or queues it.
 async fn serve_call(
     connection: &Connection,
     call: FunctionCall<'_>,
+    is_async: bool,
     mut head: request::Parts,
     body: ClientBody,
     mut outcome: RequestOutcome,
@@ -230,6 +210,10 @@ async fn serve_call(
         Err(rejection) => return outcome.reject(rejection),
     };
     outcome.set_function(&function);
+    if is_async {
+        // Boxed to keep the future of synchronous calls small.
+        return Box::pin(enqueue::serve(connection, function, call.path_offset, head, body, outcome)).await;
+    }
     let limits = &connection.core.gateway.limits;
     if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {
         return outcome.reject(Rejection::BodyTooLarge { limit: limits.body_bytes });
@@ -250,7 +234,7 @@ async fn serve_call(
     match forwarded {
         Ok(Forwarded { response, slot, cold_start, was_frozen }) => {
             let timing = server_timing(cold_start.as_deref(), was_frozen, outcome.started);
-            let mut response = upstream::relay(response, slot, outcome);
+            let mut response = respond::relay(response, slot, outcome);
             if let Some(timing) = timing.and_then(|timing| HeaderValue::try_from(timing).ok()) {
                 // Appended: the function may have sent a value of its own.
                 response.headers_mut().append(HeaderName::from_static("server-timing"), timing);
@@ -263,7 +247,7 @@ async fn serve_call(
     }
 }
 
-/// How long the request has waited for a function that was not up.
+/// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.
 fn server_timing(cold_start: Option<&ColdStart>, was_frozen: bool, started: Instant) -> Option<String> {
     let frozen = || format!("frozen;dur={:.3}", started.elapsed().as_secs_f64() * 1000.0);
     cold_start.map(ColdStart::server_timing).or_else(|| was_frozen.then(frozen))
@@ -284,36 +268,7 @@ async fn admit(
         return Ok(Arc::clone(function));
     }
     // Also for unknown functions, so that response times do not distinguish them from private ones.
-    admit_inside(connection.caller(head).await, function)
-}
-
-/// Checks that the caller may call the function's private paths.
-fn admit_inside(caller: Caller, function: Option<Arc<Function>>) -> Result<Arc<Function>, Rejection> {
-    if caller == Caller::Page {
-        return Err(Untrusted::Origin.into());
-    }
-    let function = function.ok_or(Rejection::NotFound)?;
-    match visibility::decide(Visibility::Private, &caller, &function.id, &function.spec) {
-        Ok(_permit) => Ok(function),
-        Err(visibility::Denied) => Err(Rejection::NotFound),
-    }
-}
-
-/// Checks that the caller may see and change the function's queue. Only administrators may once the function is removed.
-async fn admit_administration(
-    connection: &Connection,
-    name: &str,
-    head: &request::Parts,
-) -> Result<FunctionId, Rejection> {
-    let gateway = &connection.core.gateway;
-    let function = gateway.table.view().route(name).cloned();
-    if gateway.is_authorized(head) {
-        let id = function.map(|function| function.id.clone()).or_else(|| gateway.own.find_queue(name));
-        return id.ok_or(Rejection::NotFound);
-    }
-    let function = admit_inside(connection.caller(head).await, function)?;
-    gateway.pages.check_administration(head)?;
-    Ok(function.id.clone())
+    visibility::authorize_private(connection.caller(head).await, function)
 }
 
 /// A function's response whose body has not been relayed yet.
@@ -376,24 +331,6 @@ async fn forward<R: Offer>(
         }
         let current = gateway.table.view().function(&function.id).cloned();
         function = current.ok_or(Rejection::FunctionRemoved)?;
-    }
-}
-
-impl<R> From<Rejection> for ForwardFailure<R> {
-    fn from(rejection: Rejection) -> Self {
-        Self::Final(rejection)
-    }
-}
-
-impl<R> From<Exhausted> for ForwardFailure<R> {
-    fn from(error: Exhausted) -> Self {
-        Self::Final(error.into())
-    }
-}
-
-impl<R> From<Revoked> for ForwardFailure<R> {
-    fn from(error: Revoked) -> Self {
-        Self::Final(error.into())
     }
 }
 

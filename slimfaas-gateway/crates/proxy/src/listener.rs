@@ -1,4 +1,4 @@
-//! One core of the traffic plane: its own runtime, listening sockets and connections.
+//! One core of the data path, with its own runtime, listening sockets and connections.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,42 +23,46 @@ use tokio::task::JoinSet;
 
 use super::streams::{Stream, StreamExecutor};
 use super::upstream::{Pool, PoolLimits};
-use super::{Core, Gateway, direct, serve_request};
+use super::{Core, Gateway, fast_path, serve_request};
 use crate::caller::Connection;
 use crate::deliver::{self, Deliveries};
-use crate::direct::HttpDate;
+use crate::fast_path::HttpDate;
 use crate::io::ReadBuffers;
-use crate::pace::{Pace, PaceLimits, PacedStream, ResponseRate, TooSlow};
+use crate::timeouts::{ClientStream, ClientTimeouts, ConnectionActivity, ResponseRate, TooSlow};
 
-/// HTTP/2: most bytes of one stream, and of one connection, that hyper holds until we read them.
+/// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
 const H2_CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// HTTP/2 connections that have these windows: together 32 MiB. Further ones have a sixteenth of them, which is what a
-/// connection of HTTP/1.1 may buffer too.
+/// Number of HTTP/2 connections with full-size windows: together 32 MiB. Further connections get a sixteenth, which
+/// matches what an HTTP/1.1 connection may buffer.
 pub const H2_WIDE_WINDOWS: usize = 32;
 const H2_NARROWER: u32 = 16;
 
-/// HTTP/2: bytes of one response that wait for a slow client, beside the last piece. The least that fills a frame.
+/// Bytes of an HTTP/2 response that are buffered for a slow client, besides the last piece. This fills one frame.
 const H2_SEND_BYTES: usize = 16 * 1024;
 
-/// HTTP/2: a client that has vanished without a word (a laptop that sleeps) is noticed after both.
+/// HTTP/2 keep-alive settings. A client that disappears silently is detected after interval plus timeout.
 const H2_PING_INTERVAL: Duration = Duration::from_secs(60);
 const H2_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs one core until drained; call it on a thread of its own. It keeps at most `kept_upstream` unused connections to
-/// functions.
+/// Runs one core until drained; call it on a thread of its own. It keeps at most `idle_upstream_max` unused connections
+/// to functions.
+///
+/// # Errors
+///
+/// Fails if the runtime cannot be created, a listener cannot be registered, or an accept loop panics.
 pub fn run(
     listeners: Vec<std::net::TcpListener>,
     gateway: Arc<Gateway>,
-    kept_upstream: usize,
+    idle_upstream_max: usize,
     deliveries: Deliveries,
     drain: drain::Watch,
 ) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
     runtime.block_on(async move {
         let buffers = Rc::<ReadBuffers>::default();
-        let pool = Pool::new(pool_limits(&gateway.limits, kept_upstream), Rc::clone(&buffers));
+        let pool = Pool::new(pool_limits(&gateway.limits, idle_upstream_max), Rc::clone(&buffers));
         let streams = StreamExecutor::default();
         let servers = [1, H2_NARROWER].map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
         let core = Rc::new(Core { gateway, pool, streams, buffers, date: HttpDate::default() });
@@ -80,7 +84,7 @@ pub fn run(
     })
 }
 
-/// Every connection holds the core; so it is ours alone once they are gone.
+/// Waits until all connections, which each hold a reference to the core, have closed or the drain times out.
 async fn core_idle(core: &Rc<Core>, mut end: drain::Watch) {
     let idle = async {
         while Rc::strong_count(core) > 1 {
@@ -104,8 +108,8 @@ fn pool_limits(limits: &Limits, idle_total: usize) -> PoolLimits {
     }
 }
 
-fn pace_limits(limits: &Limits) -> PaceLimits {
-    PaceLimits {
+fn client_timeouts(limits: &Limits) -> ClientTimeouts {
+    ClientTimeouts {
         head: limits.headers_timeout,
         idle: limits.keep_alive_timeout,
         response: ResponseRate {
@@ -119,7 +123,7 @@ fn server(limits: &Limits, narrower: u32, streams: StreamExecutor) -> auto::Buil
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()
-        // `pace` does this, with one timer for a connection instead of one for each request.
+        // `timeouts` does this, with one timer per connection instead of one per request.
         .header_read_timeout(None)
         .max_buf_size(limits.header_bytes)
         .http2()
@@ -149,9 +153,9 @@ async fn accept(
         match accepted {
             Ok((stream, peer)) => {
                 let Ok(local) = stream.local_addr() else { continue };
-                let pace = Pace::accepted(Tick::of(clock::now()));
-                let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &pace) else { continue };
-                let connection = Connection::new(&core, &stream, peer, local, drain.clone(), pace, admitted);
+                let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
+                let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else { continue };
+                let connection = Connection::new(&core, &stream, peer, local, drain.clone(), activity, admitted);
                 let server = Rc::clone(if connection.has_wide_windows() { &wide } else { &narrow });
                 spawn_connection(stream, Rc::new(connection), server, drain.clone());
             }
@@ -184,12 +188,12 @@ async fn serve_connection(
 ) {
     let gateway = Arc::clone(&connection.core.gateway);
     let _open = gateway.stats.connection();
-    let limits = pace_limits(&gateway.limits);
-    let io = PacedStream::new(stream, &connection.pace, limits.response);
-    let io = if connection.may_be_direct() {
-        let serving = pin!(direct::serve(&connection, io));
-        let is_in_use = |_: Pin<&mut _>| connection.pace.unused_since().is_none();
-        attend(&connection, limits, &mut drain, serving, is_in_use).await.flatten()
+    let limits = client_timeouts(&gateway.limits);
+    let io = ClientStream::new(stream, &connection.activity, limits.response);
+    let io = if connection.allows_fast_path() {
+        let serving = pin!(fast_path::serve(&connection, io));
+        let is_in_use = |_: Pin<&mut _>| connection.activity.unused_since().is_none();
+        supervise(&connection, limits, &mut drain, serving, is_in_use).await.flatten()
     } else {
         Some(io)
     };
@@ -197,17 +201,17 @@ async fn serve_connection(
         // Boxed to keep the future of other connections small.
         Box::pin(serve_with_hyper(io, &connection, &server, limits, &mut drain)).await;
     }
-    if connection.pace.is_stalled() {
-        gateway.stats.not_taken(1);
+    if connection.activity.is_stalled() {
+        gateway.stats.record_slow_readers(1);
     }
 }
 
 /// Serves all kinds of requests, over HTTP/1.1 and HTTP/2.
 async fn serve_with_hyper(
-    io: PacedStream,
+    io: ClientStream,
     connection: &Rc<Connection>,
     server: &auto::Builder<StreamExecutor>,
-    limits: PaceLimits,
+    limits: ClientTimeouts,
     drain: &mut drain::Watch,
 ) {
     let served = Rc::clone(connection);
@@ -218,8 +222,8 @@ async fn serve_with_hyper(
             served.core.streams.expect(&stream);
             stream
         });
-        // Boxed, so that an HTTP/2 request that was refused, and whose response the client does not take, is small. And an
-        // `async` block around it would have twice its size.
+        // Boxed, so that a rejected HTTP/2 request whose response is never read stays small. An `async` block around
+        // the future would double its size.
         Box::pin(serve_request(Rc::clone(&served), request, stream)).map(Ok::<_, Infallible>)
     });
     let serving = pin!(server.serve_connection_with_upgrades(io, service));
@@ -227,22 +231,22 @@ async fn serve_with_hyper(
         serving.graceful_shutdown();
         true
     };
-    if let Some(Err(error)) = attend(connection, limits, drain, serving, finish).await {
+    if let Some(Err(error)) = supervise(connection, limits, drain, serving, finish).await {
         tracing::debug!(peer = %connection.peer, error, "connection ended");
     }
 }
 
-/// Serves the connection until it ends, the client is too slow, or the gateway shuts down. Then `finish` is called, and
-/// returns whether there is something to finish.
-async fn attend<F: Future>(
+/// Serves the connection until it ends, the client times out, or the drain starts. On drain, `finish` is called and
+/// returns whether requests are still in flight.
+async fn supervise<F: Future>(
     connection: &Connection,
-    limits: PaceLimits,
+    limits: ClientTimeouts,
     drain: &mut drain::Watch,
     mut serving: Pin<&mut F>,
     finish: impl FnOnce(Pin<&mut F>) -> bool,
 ) -> Option<F::Output> {
     {
-        // In a collection, because that polls it only when it was woken itself, and not for each request.
+        // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
         let event = async {
             tokio::select! {
                 biased; // either
@@ -272,13 +276,13 @@ async fn attend<F: Future>(
     }
 }
 
-/// Resolves when the client has been too slow. Until then it ends single requests whose responses are not taken.
-async fn watch(connection: &Connection, limits: PaceLimits) -> TooSlow {
+/// Resolves when the connection times out. Until then, aborts HTTP/2 requests whose responses are read too slowly.
+async fn watch(connection: &Connection, limits: ClientTimeouts) -> TooSlow {
     loop {
         let now = Tick::of(clock::now());
         let ended = connection.streams.end_too_slow(now, limits.response);
-        connection.core.gateway.stats.not_taken(ended);
-        match connection.pace.check(now, limits) {
+        connection.core.gateway.stats.record_slow_readers(ended);
+        match connection.activity.check(now, limits) {
             Err(fault) => return fault,
             Ok(wait) => tokio::time::sleep(wait.max(Duration::from_millis(1))).await,
         }

@@ -5,30 +5,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::{HeaderValue, Method, Response};
+use http::{HeaderValue, Method};
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_table::view::Function;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::admission::BudgetHolder;
-use crate::body::Body;
 use crate::caller::Connection;
 use crate::rejection::{Rejection, Side};
 use crate::trace::{self, Trace};
-use crate::upstream::{ForwardFailure, ResponseFault};
+use crate::upstream::ResponseFault;
 
-/// Logged and counted when the client closed the connection, as in nginx.
+/// Status that is logged and counted when the client closed the connection, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// If it is dropped before it is settled, the client has closed the connection: hyper drops a request's future for no
-/// other reason.
+/// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the connection: hyper
+/// drops a request's future for no other reason.
 pub(crate) struct RequestOutcome {
     connection: Rc<Connection>,
     function: Option<Arc<Function>>,
     method: Method,
     is_http2: bool,
-    /// Only set if the access log is enabled, or for a trace. Without the query, which may contain a token.
+    /// The path, kept only for the access log or a trace. It excludes the query, which may contain a token.
     path: Option<Box<str>>,
     pub(crate) started: Instant,
     pub(crate) trace: Trace,
@@ -36,7 +35,7 @@ pub(crate) struct RequestOutcome {
     settled: bool,
 }
 
-/// Of a response that the gateway sends piece by piece. Clients leave it when they have seen enough, which is no failure.
+/// The outcome of a response that the gateway streams itself. A client that disconnects from it is not a failure.
 pub(crate) struct OpenOutcome(Option<RequestOutcome>);
 
 impl OpenOutcome {
@@ -63,7 +62,7 @@ enum RequestEnd<'a> {
 }
 
 impl RequestOutcome {
-    /// `parent`: the value of `traceparent`.
+    /// Starts tracking a request. `parent` is the value of `traceparent`.
     pub(crate) fn begin(
         connection: &Rc<Connection>,
         method: &Method,
@@ -72,7 +71,7 @@ impl RequestOutcome {
         parent: Option<&HeaderValue>,
     ) -> Self {
         connection.core.gateway.stats.in_progress.fetch_add(1, Ordering::Relaxed);
-        connection.pace.request_began();
+        connection.activity.request_began();
         if !is_http2 {
             connection.release_windows();
         }
@@ -92,7 +91,7 @@ impl RequestOutcome {
         }
     }
 
-    /// The request is an authorized call of `function`.
+    /// Marks the request as an authorized call of `function`.
     pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
         self.connection.core.gateway.wake.called(function, Tick::of(self.started));
         self.function = Some(Arc::clone(function));
@@ -110,34 +109,13 @@ impl RequestOutcome {
         self.status = status.as_u16();
     }
 
-    /// Ends with a response of the gateway itself.
-    pub(crate) fn answer(mut self, mut response: Response<Body>) -> Response<Body> {
-        self.set_status(response.status());
-        if let Some(mut complete) = response.body_mut().hold(self) {
-            complete.settle(RequestEnd::Complete);
-        }
-        response
-    }
-
-    pub(crate) fn reject(mut self, rejection: Rejection) -> Response<Body> {
+    /// Records that the gateway rejected the request.
+    pub(crate) fn rejected(mut self, rejection: &Rejection) {
         self.set_status(rejection.status());
-        self.settle(RequestEnd::Rejected(&rejection));
-        rejection.into_response()
+        self.settle(RequestEnd::Rejected(rejection));
     }
 
-    pub(crate) fn fail(self, failure: ForwardFailure) -> Response<Body> {
-        match failure {
-            ForwardFailure::Final(rejection) => self.reject(rejection),
-            ForwardFailure::Unsent(_) | ForwardFailure::ClientGone => self.abandon(),
-        }
-    }
-
-    /// The client is gone: dropping `self` records it, and the response is not sent.
-    pub(crate) fn abandon(self) -> Response<Body> {
-        Rejection::BadRequest("the request body is incomplete").into_response()
-    }
-
-    /// The function's response was relayed completely. Returns the current time.
+    /// Records that the response was sent completely, and returns the current time.
     pub(crate) fn complete(mut self) -> Instant {
         self.settle(RequestEnd::Complete)
     }
@@ -158,7 +136,7 @@ impl RequestOutcome {
         self.settled = true;
         let now = clock::now();
         let took = now.duration_since(self.started);
-        self.connection.pace.request_ended(Tick::of(now), self.is_http2);
+        self.connection.activity.request_ended(Tick::of(now), self.is_http2);
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
         stats.ended(&self.method, self.status, took);
@@ -172,7 +150,7 @@ impl RequestOutcome {
             RequestEnd::Complete => {}
             RequestEnd::Rejected(rejection) => stats.rejected(rejection.name()),
             RequestEnd::ClientGone => stats.client_gone(),
-            RequestEnd::Cut(_) => stats.cut(),
+            RequestEnd::Cut(_) => stats.record_aborted_response(),
         }
         self.log(end, took);
         if let Some(trace) = self.trace.take() {
@@ -219,7 +197,7 @@ impl RequestOutcome {
             RequestEnd::ClientGone => {
                 let reason = if self.connection.admitted.holding().is_revoked() {
                     "evicted the connection in favor of a client with fewer"
-                } else if self.connection.pace.is_stalled() {
+                } else if self.connection.activity.is_stalled() {
                     "closed the connection: the client reads the response too slowly"
                 } else {
                     "client closed the connection before the response was complete"

@@ -1,8 +1,8 @@
 //! Protects against cross-site requests from browsers, by a request's headers.
 //!
-//! A connection proves where a browser runs (a pod, a laptop), not who wrote the page that sends the request. `Origin`
-//! identifies pages of other sites. `Host` identifies pages whose domain was made to resolve to the gateway's address
-//! (DNS rebinding), which the browser treats as the same site.
+//! A connection identifies where a browser runs (a pod, a laptop), not the author of the page that sends the request.
+//! `Origin` identifies pages of other sites. `Host` identifies pages whose domain was made to resolve to the gateway's
+//! address (DNS rebinding), which the browser treats as the same site.
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
@@ -11,40 +11,43 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request;
 use slimfaas_config::{ClusterSource, Config, CorsOrigins};
 
-/// Browsers send it to `localhost` and over TLS, even without `Origin`.
+/// Fetch metadata headers, which browsers send to `localhost` and over TLS even without `Origin`.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
 /// Domains that only contain a cluster's Services. The first one is not a public top-level domain.
 const SERVICE_DOMAINS: [&str; 2] = [".svc", ".svc.cluster.local"];
 
-/// Why a request has only the permissions of an arbitrary web page.
+/// The reason why a request has only the permissions of an arbitrary web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untrusted {
+    /// A page of an untrusted origin sent the request.
     #[error(
         "a web page of another site sent this request: to allow it, add the page's origin (the header Origin) to \
          SlimFaas__CorsAllowOrigin"
     )]
     Origin,
+    /// `Host` has an unknown name, as in DNS rebinding.
     #[error("the header Host has an unknown name: if it is the gateway's, add it to SlimFaas__AllowedHosts")]
     Host,
-    /// It may be a link or a form, for which browsers send what a proxy takes for a login.
+    /// The dashboard's header is missing. The request may come from a link or form, with the user's login cookies.
     #[error("this port only serves the dashboard: send its header SlimFaas-Dashboard: 1, or use the gateway's port")]
     NotDashboard,
 }
 
-/// Which origins the operator trusts, and the gateway's own names.
+/// The origins that the operator trusts, and the gateway's own host names.
 pub struct Pages {
     pub(crate) cors: CorsOrigins,
-    /// In lower case; `.example.com` includes all subdomains.
+    /// Allowed host names in lower case; `.example.com` includes all subdomains.
     hosts: Vec<String>,
-    /// Of the gateway's Service; `None` in the local mode.
+    /// Namespace of the gateway's Service; `None` in local mode.
     namespace: Option<String>,
-    /// Set once the local mode has logged a rejection.
+    /// True once local mode has logged a rejection.
     pub(crate) has_reported: AtomicBool,
 }
 
 impl Pages {
+    /// Reads the allowed origins and hosts from the configuration.
     pub fn new(config: &Config) -> Self {
         let is_local = config.cluster == ClusterSource::Local;
         Self {
@@ -55,20 +58,23 @@ impl Pages {
         }
     }
 
-    /// Whether requests are checked even if they are for public functions.
+    /// Returns whether requests are checked even if they are for public functions.
     pub(crate) fn checks_all(&self) -> bool {
         self.namespace.is_none()
     }
 
-    /// Whether the request comes from a page that is neither the gateway's own nor of a listed origin.
+    /// Returns whether the request comes from a page that is neither the gateway's own nor of a listed origin.
     pub(crate) fn is_foreign(&self, head: &request::Parts) -> bool {
         let Some(origin) = head.headers.get(header::ORIGIN) else { return false };
         !self.is_own(origin, head) && !self.is_listed(origin)
     }
 
-    /// Checks that an internal caller may see and change queues by this request. Of web pages only the gateway's own
-    /// may.
-    pub(crate) fn check_administration(&self, head: &request::Parts) -> Result<(), Untrusted> {
+    /// Checks that an administrative request does not come from a web page other than the gateway's own.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is unknown or the origin is another one, even a listed one.
+    pub fn check_administration(&self, head: &request::Parts) -> Result<(), Untrusted> {
         self.check_host(head)?;
         match head.headers.get(header::ORIGIN) {
             Some(origin) if !self.is_own(origin, head) => Err(Untrusted::Origin),
@@ -76,7 +82,7 @@ impl Pages {
         }
     }
 
-    /// In the local mode, rejects requests of other sites' pages: they must not reach the programs of a laptop.
+    /// Rejects cross-site requests in local mode: they must not reach the processes on a developer's machine.
     pub(crate) fn check_local(&self, head: &request::Parts) -> Result<(), Untrusted> {
         if !self.checks_all() {
             return Ok(());
@@ -86,8 +92,12 @@ impl Pages {
         if is_trusted { Ok(()) } else { Err(Untrusted::Origin) }
     }
 
-    /// Every browser sends `Host`.
-    pub(crate) fn check_host(&self, head: &request::Parts) -> Result<(), Untrusted> {
+    /// Checks `Host`, which every browser sends, against DNS rebinding.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is not a known name of the gateway.
+    pub fn check_host(&self, head: &request::Parts) -> Result<(), Untrusted> {
         match host(head) {
             Some(host) if !self.is_known(host) => Err(Untrusted::Host),
             _ => Ok(()),
@@ -108,7 +118,7 @@ impl Pages {
         }
     }
 
-    /// Whether only the operator or the cluster's DNS can decide what this name resolves to.
+    /// Returns whether only the operator or the cluster's DNS can decide what this name resolves to.
     fn is_known(&self, host: &str) -> bool {
         let name = without_port(host).trim_end_matches('.').to_ascii_lowercase();
         let address = name.trim_start_matches('[').trim_end_matches(']');
@@ -145,7 +155,7 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-/// Whether a page of another site loads this as an image, script or frame, for which browsers send no `Origin`.
+/// Returns whether a page of another site loads this as an image, script or frame, for which browsers send no `Origin`.
 /// Following a link is allowed.
 fn is_embedded(headers: &HeaderMap) -> bool {
     let is = |name: &HeaderName, value: &str| headers.get(name).is_some_and(|found| found == value);
@@ -156,7 +166,7 @@ fn is_embedded(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    /// Of a cluster's gateway in the namespace `functions`.
+    /// Returns the settings of a gateway in a cluster, in the namespace `functions`.
     fn cluster(cors: CorsOrigins) -> Pages {
         let (hosts, namespace) = (vec!["gateway.corp".to_owned()], Some("functions".to_owned()));
         Pages { cors, hosts, namespace, has_reported: AtomicBool::new(false) }

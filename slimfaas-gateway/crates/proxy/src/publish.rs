@@ -25,10 +25,10 @@ use slimfaas_telemetry::events::EventStats;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use self::delivery::{DeliveryTarget, PublishedEvent};
+use self::delivery::PublishedEvent;
 use self::report::DeliveryReport;
 use super::body_limits;
-use crate::body::{Body, BodyLimits, ClientBody, RequestBody};
+use crate::body::Body;
 use crate::budget::body::{Buffer, Purpose};
 use crate::caller::Connection;
 use crate::events::cloud_event::{self, EventTypes, Mode, NotAnEvent};
@@ -37,21 +37,22 @@ use crate::events::prefer::Preferences;
 use crate::events::spool::{self, Payload, Spool, SpoolError, SpoolLimits};
 use crate::outcome::RequestOutcome;
 use crate::rejection::Rejection;
+use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::EventCall;
 use crate::trace::{self, Trace};
 use crate::upstream::{self, ForwardFailure};
 use crate::visibility;
 
-/// In the store's directory.
+/// Subdirectory of the store's directory for event bodies.
 const DIR: &str = "events";
 
-/// Without a store: in the system's temporary directory, followed by the process id.
+/// Directory for event bodies if there is no store: this prefix and the process id, in the temporary directory.
 const TEMPORARY_DIR: &str = "slimfaas-events-";
 
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
 const CHECKS_AT_ONCE: usize = 4;
 
-/// State shared by all cores.
+/// Limits, counters and body files of event delivery, shared by all cores.
 pub struct Events {
     stats: Arc<EventStats>,
     spool: Spool,
@@ -70,6 +71,7 @@ struct ExternalTarget {
     endpoint: Arc<Endpoint>,
 }
 
+/// The directory for event bodies could not be prepared.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)")]
 pub struct EventsError {
@@ -78,6 +80,11 @@ pub struct EventsError {
 }
 
 impl Events {
+    /// Prepares an empty directory for large event bodies.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store's directory is configured but not writable.
     pub fn open(config: &Config) -> Result<Self, EventsError> {
         let dir = match &config.store_directory {
             Some(store) => store.join(DIR),
@@ -112,6 +119,7 @@ impl Events {
         })
     }
 
+    /// Returns the counters for metrics.
     pub fn stats(&self) -> Arc<EventStats> {
         Arc::clone(&self.stats)
     }
@@ -177,6 +185,14 @@ impl Drop for Publishing {
     fn drop(&mut self) {
         self.stats.publishing.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// The destination of one delivery.
+enum DeliveryTarget {
+    Replica(Arc<Function>, Arc<Endpoint>),
+    External(Arc<Endpoint>),
+    /// The function has no replica.
+    Asleep(Arc<Function>),
 }
 
 struct Subscribers {

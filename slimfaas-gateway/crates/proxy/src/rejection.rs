@@ -5,60 +5,73 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 
-use crate::body::Body;
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
 use crate::pages::Untrusted;
 
-/// Why the gateway did not serve a request. Responses of functions are never one of these.
+/// The reason why the gateway did not serve a request. Responses of functions are never one of these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// The function or route does not exist, or is hidden from this caller. Both responses are the same.
     NotFound,
     /// The route only supports the methods in `allow`.
     MethodNotAllowed {
+        /// The value of the `Allow` header.
         allow: &'static str,
     },
     /// The request is not valid HTTP, or not one that this gateway forwards.
     BadRequest(&'static str),
+    /// The request failed a check against cross-site requests.
     Untrusted(Untrusted),
-    /// The dashboard's port needs a token. `exists`: the operator has set one.
+    /// The dashboard's port requires a token.
     TokenRequired {
+        /// True if the operator has configured a valid token.
         exists: bool,
     },
     /// A viewer's token is not enough.
     AdministratorRequired,
     /// The body or the path has an invalid value.
     Invalid(String),
-    /// With the function's base path the target is too long.
+    /// The request target is too long once the function's base path is prepended.
     TargetTooLong,
+    /// The request body exceeds the route's limit.
     BodyTooLarge {
+        /// The limit in bytes.
         limit: u64,
     },
+    /// The request body arrives below the minimum rate.
     BodyTooSlow,
     /// The limit of connections and requests is reached, and no other client holds more.
     TooManyConnections,
+    /// Too many requests are waiting for the function.
     TooManyWaiting {
+        /// Maximum number of waiting requests per function.
         limit: u32,
     },
     /// The function did not become ready in time.
     WakeTimeout {
+        /// The timeout that expired.
         after: Duration,
     },
     /// No slot of the function became free in time.
     SlotTimeout {
+        /// The timeout that expired.
         after: Duration,
     },
     /// A limit of queued requests is reached.
     QueueFull {
+        /// Name of the limit.
         limit: &'static str,
     },
+    /// The event or its name is invalid, for this reason.
     InvalidEvent(Box<str>),
+    /// The CloudEvent's media type or charset is not supported.
     UnsupportedEventFormat(Box<str>),
     /// The memory for request bodies is in use, and no other client holds more.
     BuffersFull,
     /// A limit of running event deliveries is reached.
     EventsFull {
+        /// Name of the limit.
         limit: &'static str,
     },
     /// The disk for queued requests is nearly full, on this node or on too many others.
@@ -69,13 +82,16 @@ pub enum Rejection {
     GatewayUnreached,
     /// The function was deleted while the request waited.
     FunctionRemoved,
-    /// No other client has more streams of the status.
+    /// The limit of status streams is reached, and no other client holds more.
     TooManyViewers {
+        /// Maximum number of streams.
         limit: u64,
     },
     /// No endpoint accepted a connection.
     ConnectFailed,
+    /// The function did not send a response head in time.
     ResponseTimeout {
+        /// The timeout that expired.
         after: Duration,
     },
     /// The function closed the connection or sent invalid HTTP instead of a response.
@@ -88,9 +104,9 @@ impl From<Untrusted> for Rejection {
     }
 }
 
-/// Where the cause is.
+/// The party that caused a rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub(crate) enum Side {
     Client,
     Gateway,
     Function,
@@ -101,7 +117,7 @@ impl Rejection {
     /// retry can help.
     fn properties(&self) -> (&'static str, StatusCode, Side, Option<u64>) {
         use Side::{Client, Function, Gateway};
-        // The original answers 503 to everything that keeps a request from its function, and clients rely on it.
+        // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients rely on it.
         const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         match self {
             Self::NotFound => ("not-found", StatusCode::NOT_FOUND, Client, None),
@@ -140,15 +156,17 @@ impl Rejection {
         }
     }
 
+    /// Returns the stable name, used as problem type and metric label.
     pub fn name(&self) -> &'static str {
         self.properties().0
     }
 
+    /// Returns the status of the response.
     pub fn status(&self) -> StatusCode {
         self.properties().1
     }
 
-    pub fn side(&self) -> Side {
+    pub(crate) fn side(&self) -> Side {
         self.properties().2
     }
 
@@ -169,13 +187,13 @@ impl Rejection {
             Self::TargetTooLong => "the path and query are too long for this function".to_owned(),
             Self::BodyTooLarge { limit } => format!("the request's body is larger than {limit} bytes"),
             Self::BodyTooSlow => "the request's body arrives too slowly".to_owned(),
-            Self::TooManyConnections => "the gateway has no room for further connections and requests".to_owned(),
-            Self::TooManyWaiting { limit } => format!("{limit} requests wait for this function already"),
+            Self::TooManyConnections => "the gateway has reached its limit of connections and requests".to_owned(),
+            Self::TooManyWaiting { limit } => format!("{limit} requests are already waiting for this function"),
             Self::WakeTimeout { after } => format!("the function did not become ready within {after:?}"),
             Self::SlotTimeout { after } => {
-                format!("the function's limit on parallel requests was reached for {after:?}")
+                format!("the function's concurrency limit was reached for {after:?}")
             }
-            Self::QueueFull { limit } => format!("too many requests are stored already: the limit is {limit}"),
+            Self::QueueFull { limit } => format!("too many requests are queued: the limit is {limit}"),
             Self::InvalidEvent(reason) | Self::UnsupportedEventFormat(reason) => reason.to_string(),
             Self::EventsFull { limit } => format!("too many events are being delivered already: the limit is {limit}"),
             Self::BuffersFull => "the memory for request bodies is in use, and this client holds most of it".to_owned(),
@@ -185,20 +203,21 @@ impl Rejection {
                 "requests cannot be stored: another gateway runs, and this one cannot reach it".to_owned()
             }
             Self::FunctionRemoved => "the function was removed while the request waited".to_owned(),
-            Self::TooManyViewers { limit } => format!("{limit} clients read the status already"),
+            Self::TooManyViewers { limit } => format!("{limit} clients are already streaming the status"),
             Self::ConnectFailed => "no replica of the function accepts connections".to_owned(),
             Self::ResponseTimeout { after } => format!("the function did not answer within {after:?}"),
             Self::ResponseFailed => "the function closed the connection before its response".to_owned(),
         }
     }
 
-    /// Whether the unread rest of the request body makes the connection unusable.
+    /// Returns whether the unread rest of the request body makes the connection unusable.
     fn closes_connection(&self) -> bool {
         matches!(self, Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull)
     }
 
-    pub fn into_response(self) -> Response<Body> {
-        let mut response = Response::new(Body::empty());
+    /// Builds the response: problem details (RFC 9457), or an empty 404.
+    pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
+        let mut response = Response::new(B::from(Bytes::new()));
         let (name, status, _side, retry_after) = self.properties();
         *response.status_mut() = status;
         if self == Self::NotFound {
@@ -224,7 +243,7 @@ impl Rejection {
             "status": status.as_u16(),
             "detail": self.detail(),
         });
-        *response.body_mut() = Body::full(Bytes::from(problem.to_string()));
+        *response.body_mut() = B::from(Bytes::from(problem.to_string()));
         response
     }
 }

@@ -8,17 +8,18 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::Tick;
 use slimfaas_table::Table;
 use slimfaas_table::activity::Live;
-use slimfaas_table::places::Permits;
+use slimfaas_table::permits::Permits;
 use slimfaas_table::view::{Endpoint, Function};
 
 use crate::rejection::Rejection;
 use crate::wake::WaitingRequest;
 
-/// Held while a request is in flight.
+/// The guard of a request in flight: an endpoint, and permits if the function has concurrency limits.
 pub struct Slot {
+    /// The endpoint to send the request to.
     pub endpoint: Arc<Endpoint>,
-    /// It was not free at once.
-    pub was_queued: bool,
+    /// True if the request had to wait for the slot.
+    pub(crate) was_queued: bool,
     live: Arc<Live>,
     /// The function scales by demand.
     is_measured: bool,
@@ -32,11 +33,11 @@ impl Drop for Slot {
         self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
         self.live.in_flight.fetch_sub(1, Ordering::SeqCst);
         self.live.slot_queue.notify_head();
-        self.endpoint.turns.slot_freed();
+        self.endpoint.deliveries.slot_freed();
     }
 }
 
-/// Why no slot is available.
+/// The reason why no slot is available.
 enum NoSlot {
     /// All slots of the function are in use.
     FunctionBusy,
@@ -68,12 +69,12 @@ pub(crate) async fn acquire_at(
             }
         }
         loop {
-            let place = function.live.slot_queue.join();
-            let (freed, _awaiting) = endpoint.turns.await_slot();
+            let waiter = function.live.slot_queue.join();
+            let (freed, _awaiting) = endpoint.deliveries.await_slot();
             table.note_shortage(&function);
             tokio::pin!(freed);
             loop {
-                place.turn().await;
+                waiter.notified().await;
                 freed.as_mut().enable();
                 match take_now()? {
                     Ok(slot) => return Ok(Some(slot)),
@@ -82,7 +83,7 @@ pub(crate) async fn acquire_at(
                     Err(NoSlot::EndpointBusy) => break,
                 }
             }
-            drop(place);
+            drop(waiter);
             freed.await;
         }
     };
@@ -91,6 +92,10 @@ pub(crate) async fn acquire_at(
 
 /// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`. `Ok(None)`: the function
 /// has no endpoint any more and must be woken again.
+///
+/// # Errors
+///
+/// Fails if `waiting_max` requests are already waiting, the timeout expires, or the function is removed.
 pub async fn acquire(
     table: &Table,
     function: &Function,
@@ -101,17 +106,17 @@ pub async fn acquire(
     if function.live.slot_queue.is_empty() {
         match take(function, || least_loaded(function, now)) {
             Ok(slot) => return Ok(Some(slot)),
-            // The request's view is older than the end of the endpoints.
+            // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
             Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
         }
     }
     let _waiting = WaitingRequest::enter(function, waiting_max)?;
-    let place = function.live.slot_queue.join();
+    let waiter = function.live.slot_queue.join();
     table.note_shortage(function);
     let queued = async {
         loop {
-            place.turn().await;
+            waiter.notified().await;
             let view = table.view();
             let Some(current) = view.function(&function.id) else { return Err(Rejection::FunctionRemoved) };
             match take(current, || least_loaded(current, now)) {
@@ -129,13 +134,13 @@ pub async fn acquire(
 
 /// Takes a slot of the function, and of the endpoint that `choose` returns.
 fn take<'f>(function: &'f Function, choose: impl FnOnce() -> Option<&'f Arc<Endpoint>>) -> Result<Slot, NoSlot> {
-    let (limits, live) = (function.spec.parallel, &function.live);
-    if !raise(&live.in_flight, limits.per_function.map(|_| &live.places), live) {
+    let (limits, live) = (function.spec.concurrency, &function.live);
+    if !raise(&live.in_flight, limits.per_function.map(|_| &live.permits), live) {
         return Err(NoSlot::FunctionBusy);
     }
     let endpoint = choose();
     if let Some(endpoint) = endpoint
-        && raise(&endpoint.in_flight, limits.per_pod.map(|_| &endpoint.places), live)
+        && raise(&endpoint.in_flight, limits.per_pod.map(|_| &endpoint.permits), live)
     {
         let is_measured = function.spec.scales_by_demand().is_some();
         if is_measured {
@@ -149,16 +154,16 @@ fn take<'f>(function: &'f Function, choose: impl FnOnce() -> Option<&'f Arc<Endp
     Err(if endpoint.is_some() { NoSlot::EndpointBusy } else { NoSlot::Gone })
 }
 
-/// Adds one unless that exceeds the places of this gateway.
-fn raise(counter: &AtomicU32, places: Option<&Permits>, live: &Live) -> bool {
-    let Some(places) = places else {
+/// Increments `counter` unless that exceeds the permits of this gateway.
+fn raise(counter: &AtomicU32, permits: Option<&Permits>, live: &Live) -> bool {
+    let Some(permits) = permits else {
         counter.fetch_add(1, Ordering::SeqCst);
         return true;
     };
-    let below = |count| (count < places.usable()).then_some(count + 1);
+    let below = |count| (count < permits.usable()).then_some(count + 1);
     match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
-        Ok(former) if former < places.usable() => true,
-        // The place was lent after it had been read. Others that tried meanwhile saw one request too many.
+        Ok(former) if former < permits.usable() => true,
+        // The permit was transferred after it was read. Concurrent requests saw a count that was one too high.
         Ok(_) => {
             counter.fetch_sub(1, Ordering::SeqCst);
             live.slot_queue.notify_head();
@@ -176,10 +181,10 @@ fn least_loaded(function: &Function, now: Tick) -> Option<&Arc<Endpoint>> {
         return Some(only);
     }
     let start = function.live.rotation.fetch_add(1, Ordering::Relaxed) as usize;
-    let is_limited = function.spec.parallel.per_pod.is_some();
+    let is_limited = function.spec.concurrency.per_pod.is_some();
     let load = |endpoint: &Endpoint| {
         let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
-        let is_full = is_limited && in_flight >= endpoint.places.usable();
+        let is_full = is_limited && in_flight >= endpoint.permits.usable();
         (endpoint.is_retired(), is_full, endpoint.avoided_until() > now, in_flight)
     };
     (0..endpoints.len())

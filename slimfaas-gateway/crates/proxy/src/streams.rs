@@ -8,17 +8,17 @@ use slimfaas_runtime::clock::Tick;
 use tokio::task::AbortHandle;
 
 use crate::admission::Admitted;
-use crate::pace::ResponseRate;
+use crate::timeouts::ResponseRate;
 
 /// One request with its response.
 #[derive(Default)]
 pub(crate) struct Stream {
     task: OnceCell<AbortHandle>,
-    /// Set if the connection already had another request.
+    /// The request's own grant, if the connection already had another request.
     admitted: OnceCell<Admitted>,
     /// Response bytes that the client has not read yet; zero: it waits for more.
     offered: Cell<u64>,
-    /// When `offered` was first checked.
+    /// The tick at which `offered` was first checked.
     offered_since: Cell<Option<Tick>>,
 }
 
@@ -36,7 +36,7 @@ impl Stream {
         self.offered_since.set(None);
     }
 
-    /// Whether the client reads the response too slowly.
+    /// Returns whether the client reads the response too slowly.
     fn is_too_slow(&self, now: Tick, rate: ResponseRate) -> bool {
         let offered = self.offered.get();
         if offered == 0 {
@@ -80,7 +80,7 @@ pub(crate) struct StreamExecutor {
 }
 
 impl StreamExecutor {
-    /// The next spawned future belongs to this stream.
+    /// Assigns the next spawned future to `stream`.
     pub(crate) fn expect(&self, stream: &Rc<Stream>) {
         self.next.set(Some(Rc::clone(stream)));
     }

@@ -1,4 +1,4 @@
-//! Marks of a request's way for its trace (`telemetry::tracer`). Without one, each is a single branch.
+//! Records the stages of a request in its trace. Without a trace, each call is a single branch.
 
 use std::sync::Arc;
 
@@ -15,25 +15,25 @@ use slimfaas_telemetry::tracer::{
 
 use super::Gateway;
 use super::caller::Connection;
-use super::enqueue::{ELEMENT_ID, TRY_NUMBER};
+use super::headers::{ELEMENT_ID, TRY_NUMBER};
 use super::rejection::Rejection;
 use super::slot::Slot;
 use super::upstream::{ForwardFailure, Offer};
 
-/// `None`: telemetry is off, or not for this path. Boxed to keep the futures of requests small.
+/// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request futures small.
 pub(crate) type Trace = Option<Box<RequestTrace>>;
 
-/// The same for the delivery of a message.
-pub(crate) type DeliveryMarks = Option<Box<DeliveryTrace>>;
+/// The trace of one delivery attempt, if it is traced.
+pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
 
-/// `parent`: the value of `traceparent`.
+/// Starts the trace of a request. `parent` is the value of `traceparent`.
 pub(crate) fn begin(connection: &Connection, parent: Option<&HeaderValue>, path: &str, started: Instant) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
     let is_inside = || !matches!(connection.known_caller(), Some(Caller::Outside | Caller::Page) | None);
     tracer.begin(parent, path, started, is_inside)
 }
 
-/// A replica is ready; `cold_start`: the request has waited for it.
+/// Records that a replica is ready, and the cold start if the request waited for one.
 pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
     let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else { return };
     if let Some(receipt) = cold_start {
@@ -42,7 +42,7 @@ pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&Co
     trace.ready();
 }
 
-/// The request has `slot`, and gets the header that names this attempt.
+/// Starts the span of an attempt at `slot`, and sets the request's `traceparent` to it.
 pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl Offer) {
     let Some(trace) = trace else { return };
     if let Some(header) = trace.begin_attempt(&slot.endpoint, slot.was_queued) {
@@ -58,7 +58,7 @@ pub(crate) fn end_attempt<R: Offer>(trace: &mut Trace, sent: &Result<R::Response
     });
 }
 
-/// The request becomes a message for `destination`. Returns its context, and the value of `traceparent` that names it.
+/// Starts the producer span of a message for `destination`. Returns its context and `traceparent` value.
 pub(crate) fn begin_send(trace: &mut Trace, destination: &Arc<str>) -> (Option<TraceContext>, Option<HeaderValue>) {
     let Some(trace) = trace else { return (None, None) };
     let header = trace.begin_send(destination);
@@ -71,8 +71,8 @@ pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
     }
 }
 
-/// One attempt to deliver a queued request, whose headers then name it.
-pub(crate) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: &mut HeaderMap) -> DeliveryMarks {
+/// Starts the span of an attempt to deliver a queued request, and sets `traceparent` to it.
+pub(crate) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: &mut HeaderMap) -> AttemptTrace {
     let tracer = gateway.tracer.as_ref()?;
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let message = Message {
@@ -88,14 +88,14 @@ pub(crate) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: 
     Some(trace)
 }
 
-/// One attempt to deliver an event to `endpoint`.
+/// Starts the span of an attempt to deliver an event to `endpoint`.
 pub(crate) fn begin_event(
     gateway: &Gateway,
     sender: Option<TraceContext>,
     message: impl FnOnce() -> Message,
     endpoint: &Arc<Endpoint>,
     request: &mut impl Offer,
-) -> DeliveryMarks {
+) -> AttemptTrace {
     // Without a context, the publisher's request has no trace.
     let (tracer, sender) = (gateway.tracer.as_ref()?, sender?);
     let mut trace = tracer.begin_delivery(Some(sender), message());
@@ -106,8 +106,8 @@ pub(crate) fn begin_event(
     Some(trace)
 }
 
-/// `None`: nothing was sent, which is no attempt.
-pub(crate) fn end_delivery(gateway: &Gateway, trace: DeliveryMarks, result: Option<AttemptResult>) {
+/// Ends the span of an attempt. Without a `result` nothing was sent, and the span is discarded.
+pub(crate) fn end_delivery(gateway: &Gateway, trace: AttemptTrace, result: Option<AttemptResult>) {
     if let (Some(tracer), Some(trace), Some(result)) = (&gateway.tracer, trace, result) {
         tracer.end_delivery(*trace, result);
     }

@@ -4,11 +4,10 @@
 
 pub(crate) mod h1;
 mod h2;
-pub mod headers;
 pub mod message;
 pub(crate) mod pool;
-mod response;
-mod upgrade;
+pub(crate) mod response;
+pub(crate) mod upgrade;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,25 +15,22 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 pub use h1::ResponseFault;
-use h1::{H1Failure, H1Request, Upload};
-use headers::HeaderScan;
-pub(crate) use headers::clean_trailers;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
+use h1::{H1Failure, H1Request, H1Upload};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
 use hyper::body::Body as HttpBody;
 use hyper::ext::ReasonPhrase;
 use message::{Malformed, ResponseHead, write_header};
 pub(crate) use pool::{Pool, PoolLimits};
 use response::FunctionBody;
-pub(crate) use response::ResponseBody;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_table::view::Endpoint;
 use upgrade::Tunnel;
 
-use crate::body::{Body, BodyFault, RequestBody};
-use crate::budget::body::Buffer;
-use crate::outcome::RequestOutcome;
+use crate::budget::Exhausted;
+use crate::budget::body::{Buffer, Revoked};
+use crate::headers::{self, HeaderScan};
 use crate::rejection::Rejection;
-use crate::slot::Slot;
+use crate::request_body::{BodyFault, RequestBody};
 
 /// A request that can be offered to one endpoint after the other.
 pub(crate) trait Offer: Sized {
@@ -42,7 +38,7 @@ pub(crate) trait Offer: Sized {
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue);
 
-    /// Sends it and waits for the head of the response.
+    /// Sends the request and waits for the head of the response.
     async fn send(self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<Self::Response, ForwardFailure<Self>>;
 
     fn status(response: &Self::Response) -> StatusCode;
@@ -59,7 +55,7 @@ pub(crate) struct Outbound {
 /// Largest response body that is read only to reuse the connection. Beyond it a new connection is cheaper.
 const DISCARDED_BYTES_MAX: u64 = 256 * 1024;
 
-/// Why there is no response.
+/// The reason why a request got no response.
 pub(crate) enum ForwardFailure<R = Box<Outbound>> {
     /// Nothing of the request was sent: it may be offered to another endpoint.
     Unsent(R),
@@ -71,11 +67,11 @@ pub(crate) enum ForwardFailure<R = Box<Outbound>> {
 
 /// A function's response with its connection; `relay` turns it into the client's response.
 pub(crate) struct UpstreamResponse {
-    response: Response<()>,
-    body: UpstreamBody,
+    pub(crate) response: Response<()>,
+    pub(crate) body: UpstreamBody,
 }
 
-enum UpstreamBody {
+pub(crate) enum UpstreamBody {
     Function(FunctionBody),
     Tunnel(Tunnel),
 }
@@ -132,7 +128,7 @@ impl Offer for Box<Outbound> {
 
     async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
         if let Some(base) = &endpoint.base_path {
-            // The original is kept for the next endpoint.
+            // The target without a base path is kept for the next endpoint.
             let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
             match headers::below(base, inner) {
                 Some(target) => self.head.uri = target,
@@ -177,20 +173,20 @@ impl H1Request for Outbound {
         self.head.method.is_idempotent() && self.body.is_end_stream()
     }
 
-    fn upload(&mut self, endpoint: &Endpoint) -> Upload {
+    fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
         let headers = &self.head.headers;
         let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| message::parse_length(value.as_bytes()));
         let length = if self.body.is_end_stream() { Some(0) } else { declared.or(self.body.size_hint().exact()) };
         let head = write_request(&self.head, &endpoint.authority, length);
         if length == Some(0) {
-            return Upload::whole(head, Bytes::new());
+            return H1Upload::whole(head, Bytes::new());
         }
         let trailers = if length.is_none() { headers::announced_trailers(headers) } else { Vec::new() };
         let body = std::mem::replace(&mut self.body, RequestBody::of(Bytes::new()));
-        Upload::streamed(head, body, length, trailers)
+        H1Upload::streamed(head, body, length, trailers)
     }
 
-    fn take_back(&mut self, unsent: Upload) {
+    fn take_back(&mut self, unsent: H1Upload) {
         if let Some(body) = unsent.into_body() {
             self.body = body;
         }
@@ -199,7 +195,7 @@ impl H1Request for Outbound {
     fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Response<()>, Malformed> {
         let mut response = Response::new(());
         *response.status_mut() = head.status;
-        *response.headers_mut() = header_map(head)?;
+        *response.headers_mut() = message::header_map(head)?;
         if head.status.canonical_reason() != Some(head.reason)
             && let Ok(reason) = ReasonPhrase::try_from(head.reason.as_bytes())
         {
@@ -209,7 +205,7 @@ impl H1Request for Outbound {
     }
 }
 
-/// The head of a request over HTTP/1.1. `length`: of the body; `None`: in chunks.
+/// Serializes an HTTP/1.1 request head. `length` is the body's size in bytes; `None` selects chunked encoding.
 pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u64>) -> BytesMut {
     const HEADER_BYTES: usize = 64;
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
@@ -238,33 +234,6 @@ pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u
     output
 }
 
-/// The headers of a response. Their values share one piece of memory.
-pub(crate) fn header_map(head: &ResponseHead<'_, '_>) -> Result<HeaderMap, Malformed> {
-    let mut values = BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
-    head.headers.iter().for_each(|header| values.extend_from_slice(header.value));
-    let mut values = values.freeze();
-    let mut map = HeaderMap::with_capacity(head.headers.len());
-    for header in head.headers {
-        let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
-        let value = HeaderValue::from_maybe_shared(values.split_to(header.value.len()));
-        map.append(name, value.map_err(|_invalid| Malformed)?);
-    }
-    Ok(map)
-}
-
-/// The client's response. The slot and the outcome live until the body has been relayed.
-pub(crate) fn relay(response: UpstreamResponse, slot: Slot, mut outcome: RequestOutcome) -> Response<Body> {
-    let (mut head, ()) = response.response.into_parts();
-    headers::prepare_response(&mut head.headers);
-    outcome.set_status(head.status);
-    match response.body {
-        UpstreamBody::Tunnel(tunnel) => tunnel.open(head, slot, outcome),
-        UpstreamBody::Function(body) => {
-            Response::from_parts(head, Body::function(ResponseBody::new(body, slot, outcome)))
-        }
-    }
-}
-
 /// The failure of a request whose connection returned `error`.
 fn failure_of(error: &hyper::Error) -> ForwardFailure {
     BodyFault::behind(error)
@@ -277,13 +246,13 @@ impl<R> From<BodyFault> for ForwardFailure<R> {
     }
 }
 
-/// `rejection`: see [`BodyFault::rejection`].
+/// Converts the result of [`BodyFault::rejection`].
 fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
     rejection.map_or(ForwardFailure::ClientGone, ForwardFailure::Final)
 }
 
 impl Outbound {
-    /// Boxed: it is handed down through several futures, each of which would have room for it.
+    /// Creates a request, boxed because it is moved through several futures that would each reserve space for it.
     pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
         Box::new(Self { head, body, inner: None })
     }
@@ -311,9 +280,27 @@ impl Outbound {
         (Request::from_parts(self.head, self.body), self.inner)
     }
 
-    /// From a request that hyper returned unsent.
+    /// Rebuilds a request that hyper returned unsent.
     fn from_request(request: Request<RequestBody>, inner: Option<Uri>) -> Box<Self> {
         let (head, body) = request.into_parts();
         Box::new(Self { head, body, inner })
+    }
+}
+
+impl<R> From<Rejection> for ForwardFailure<R> {
+    fn from(rejection: Rejection) -> Self {
+        Self::Final(rejection)
+    }
+}
+
+impl<R> From<Exhausted> for ForwardFailure<R> {
+    fn from(error: Exhausted) -> Self {
+        Self::Final(error.into())
+    }
+}
+
+impl<R> From<Revoked> for ForwardFailure<R> {
+    fn from(error: Revoked) -> Self {
+        Self::Final(error.into())
     }
 }

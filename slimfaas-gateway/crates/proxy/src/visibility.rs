@@ -1,18 +1,24 @@
 //! Decides whether a caller may call a function's path: for calls, callbacks, events and jobs. Pure.
 
+use std::sync::Arc;
+
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::{PathRule, Trust, Visibility};
+use slimfaas_table::view::Function;
 
-/// Proof that the caller is authorized.
+use crate::pages::Untrusted;
+use crate::rejection::Rejection;
+
+/// The decision that a caller is authorized. Only this module can create it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Permit(());
+pub(crate) struct Authorized(());
 
 /// The caller must get the same response as for an unknown function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Denied;
+pub(crate) struct Denied;
 
 /// The visibility of a function's path; private if the path is ambiguous.
 pub fn of_path(spec: &FunctionSpec, path: &RequestPath<'_>) -> Visibility {
@@ -38,7 +44,7 @@ fn of_path_or(spec: &FunctionSpec, path: &RequestPath<'_>, default: Visibility) 
     spec.path_rules.iter().find(covers).map_or(default, |rule| rule.visibility)
 }
 
-/// Whether `caller` counts as internal to `function`.
+/// Returns whether `caller` counts as internal to `function`.
 pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) -> bool {
     match caller {
         Caller::Outside | Caller::Page => false,
@@ -52,7 +58,7 @@ pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) 
     }
 }
 
-/// Whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude callers.
+/// Returns whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude callers.
 pub fn is_inside(caller: &Caller, namespace: &str) -> bool {
     match caller {
         Caller::Outside | Caller::Page => false,
@@ -63,13 +69,33 @@ pub fn is_inside(caller: &Caller, namespace: &str) -> bool {
 }
 
 /// Decides for a path or an event of this visibility.
-pub fn decide(
+pub(crate) fn decide(
     visibility: Visibility,
     caller: &Caller,
     function: &FunctionId,
     spec: &FunctionSpec,
-) -> Result<Permit, Denied> {
-    if visibility == Visibility::Public || is_internal(caller, function, spec) { Ok(Permit(())) } else { Err(Denied) }
+) -> Result<Authorized, Denied> {
+    if visibility == Visibility::Public || is_internal(caller, function, spec) {
+        Ok(Authorized(()))
+    } else {
+        Err(Denied)
+    }
+}
+
+/// Checks that the caller may call the function's private paths.
+///
+/// # Errors
+///
+/// Rejects cross-site pages as untrusted. Other denied callers get the same rejection as for an unknown function.
+pub fn authorize_private(caller: Caller, function: Option<Arc<Function>>) -> Result<Arc<Function>, Rejection> {
+    if caller == Caller::Page {
+        return Err(Untrusted::Origin.into());
+    }
+    let function = function.ok_or(Rejection::NotFound)?;
+    match decide(Visibility::Private, &caller, &function.id, &function.spec) {
+        Ok(_authorized) => Ok(function),
+        Err(Denied) => Err(Rejection::NotFound),
+    }
 }
 
 #[cfg(test)]
@@ -171,7 +197,7 @@ mod tests {
         }
     }
 
-    /// How a server resolves a request's path to a file. Each step is the behavior of some real server.
+    /// A model of how a server resolves a request's path to a file. Each step is the behavior of some real server.
     struct ServerModel {
         decodes_before: usize,
         reads_host: bool,

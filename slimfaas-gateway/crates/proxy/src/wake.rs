@@ -34,7 +34,7 @@ impl Drop for WaitingRequest<'_> {
 /// A function with at least one endpoint.
 pub(crate) struct Ready {
     pub(crate) function: Arc<Function>,
-    /// Set if the request had to wait. Boxed to keep the future of other calls small.
+    /// The cold start, if the request had to wait. Boxed to keep the future of other calls small.
     pub(crate) cold_start: Option<Box<ColdStart>>,
 }
 

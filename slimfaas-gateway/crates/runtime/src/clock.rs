@@ -1,4 +1,4 @@
-//! The only place that reads a clock, so that a simulation can replace it and pure code never needs one.
+//! The only module that reads a clock, so that a simulation can replace it and pure code never needs one.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 pub use tokio::time::Instant;
 
-/// Monotonic time.
+/// Returns the monotonic time.
 #[expect(clippy::disallowed_methods, reason = "this is the one caller")]
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Resolves at the instant; never, without one.
+/// Sleeps until `instant`, or forever if it is `None`.
 pub async fn until(instant: Option<Instant>) {
     match instant {
         Some(instant) => tokio::time::sleep_until(instant).await,
@@ -21,7 +21,7 @@ pub async fn until(instant: Option<Instant>) {
     }
 }
 
-/// Wall-clock time, for schedules and for people; never for durations.
+/// Returns the wall-clock time, for schedules and display. Never use it to measure durations.
 #[expect(clippy::disallowed_methods, reason = "this is the one caller")]
 pub fn utc() -> DateTime<Utc> {
     match SIMULATED.get() {
@@ -34,36 +34,37 @@ thread_local! {
     static SIMULATED: Cell<Option<(Instant, DateTime<Utc>)>> = const { Cell::new(None) };
 }
 
-/// For simulations, which run on one thread: there the wall clock shows `shown` at the instant `at`, and goes on from it
-/// with the monotonic clock.
+/// Overrides this thread's wall clock for a simulation: it reads `shown` at the instant `at`, and advances with the
+/// monotonic clock.
 pub fn simulate_utc(at: Instant, shown: DateTime<Utc>) {
     SIMULATED.set(Some((at, shown)));
 }
 
-/// Wall-clock time in milliseconds since 1970, for ids and for what is shown to people.
+/// Returns the Unix time in milliseconds, for ids and display.
 pub fn unix_millis() -> u64 {
     u64::try_from(utc().timestamp_millis()).unwrap_or(0)
 }
 
-/// The same in nanoseconds, for telemetry.
+/// Returns the Unix time in nanoseconds, for telemetry.
 pub fn unix_nanos() -> u64 {
     utc().timestamp_nanos_opt().and_then(|nanos| u64::try_from(nanos).ok()).unwrap_or(0)
 }
 
-/// An instant that fits an atomic, in milliseconds. Zero is "never". Has room for what others did before this process
-/// began.
+/// A monotonic timestamp in milliseconds that fits an atomic. It can represent peer activity from before this process
+/// started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(pub u64);
 
-/// When this process first read its clock.
+/// The first instant that this process converted to a tick.
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
-/// The tick of that: a month.
+/// The tick of [`ORIGIN`]: 30 days, in milliseconds.
 const FIRST: u64 = 30 * 24 * 3600 * 1000;
 
 impl Tick {
+    /// Marks an event that has not happened. Sorts before all other ticks.
     pub const NEVER: Self = Self(0);
 
-    /// The tick of an instant already read.
+    /// Converts an instant without reading the clock.
     pub fn of(instant: Instant) -> Self {
         let origin = *ORIGIN.get_or_init(|| instant);
         let millis = instant.saturating_duration_since(origin).as_millis();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// For tasks to end after the deadline.
+/// Maximum wait for tasks to exit after the drain deadline.
 const FORCED_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,14 +23,14 @@ pub struct Trigger {
     holders: Arc<Holders>,
 }
 
-/// Held by a task that must end before the process; dropped when the task has ended.
+/// A task's subscription to the drain signal. The drain completes once every watch is dropped.
 #[derive(Clone)]
 pub struct Watch {
     phase: watch::Receiver<DrainPhase>,
     holder: Arc<Holder>,
 }
 
-/// A holder of watches: as many as there are references to this.
+/// The named owner of watches. Its reference count is the number of watches that it holds.
 struct Holder {
     name: String,
     all: Weak<Holders>,
@@ -38,6 +38,7 @@ struct Holder {
 
 type Holders = Mutex<Vec<Weak<Holder>>>;
 
+/// Creates a drain trigger and its first watch.
 pub fn channel() -> (Trigger, Watch) {
     let (sender, receiver) = watch::channel(DrainPhase::Running);
     let holders = Arc::<Holders>::default();
@@ -80,7 +81,7 @@ impl Trigger {
 }
 
 impl Watch {
-    /// Another watch, held under this name.
+    /// Clones the watch under a name, which is logged if the watch outlives the drain.
     pub fn named(&self, name: &str) -> Self {
         Self { phase: self.phase.clone(), holder: Holder::new(name, &self.holder.all) }
     }
@@ -96,6 +97,7 @@ impl Watch {
         let _ended = self.phase.wait_for(|phase| *phase >= DrainPhase::Forced).await.is_ok();
     }
 
+    /// Returns whether the drain has started.
     pub fn is_draining(&self) -> bool {
         *self.phase.borrow() >= DrainPhase::Draining
     }
@@ -110,7 +112,7 @@ mod tests {
         let (trigger, mut watch) = channel();
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(async move { watch.signaled().await });
-        assert!(!trigger.drain(Duration::from_secs(5)).await);
+        assert!(!trigger.drain(Duration::from_secs(60)).await);
     }
 
     #[tokio::test]

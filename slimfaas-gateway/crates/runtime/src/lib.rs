@@ -1,5 +1,9 @@
 //! Process infrastructure for all binaries: clocks, sockets, signals, task supervision and graceful shutdown.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//!
+//! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`] supervises its tasks,
+//! [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down. [`clock`] and [`net`] provide time and
+//! sockets throughout.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;
 pub mod drain;

@@ -16,10 +16,14 @@ pub use tokio::net::{TcpListener, TcpStream};
 /// Connections that wait to be accepted, per listening socket. Linux caps it at `net.core.somaxconn` (4096).
 const BACKLOG: u32 = 4096;
 
-/// For which a peer that was connected to may not answer the kernel.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Idle time of an outbound connection before TCP keepalive probes start.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
-/// A listening socket that shares its port with the other cores' sockets.
+/// Opens a listener that shares its port with those of the other cores (`SO_REUSEPORT`).
+///
+/// # Errors
+///
+/// Fails if the socket cannot be created or bound.
 pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     use socket2::{Domain, Protocol, Socket, Type};
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -34,24 +38,32 @@ pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-/// Sets options that accepted connections inherit: no Nagle's algorithm, and an end within twice `silence` if the peer
-/// has disappeared or does not acknowledge data.
-pub fn prepare_accepted(listener: &std::net::TcpListener, silence: Duration) -> io::Result<()> {
+/// Sets options that accepted connections inherit: `TCP_NODELAY`, and a timeout of twice `idle` for peers that have
+/// disappeared or do not acknowledge data.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects an option.
+pub fn prepare_accepted(listener: &std::net::TcpListener, idle: Duration) -> io::Result<()> {
     let socket = socket2::SockRef::from(listener);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&keepalive(silence))?;
-    socket.set_tcp_user_timeout(Some(silence * 2))
+    socket.set_tcp_keepalive(&keepalive(idle))?;
+    socket.set_tcp_user_timeout(Some(idle * 2))
 }
 
-/// Notices within twice `silence` that the peer has disappeared.
-fn keepalive(silence: Duration) -> socket2::TcpKeepalive {
+/// Returns keepalive settings that detect a dead peer within twice `idle`.
+fn keepalive(idle: Duration) -> socket2::TcpKeepalive {
     const PROBES: u32 = 3;
-    let interval = (silence / PROBES).max(Duration::from_secs(1));
-    let keepalive = socket2::TcpKeepalive::new().with_time(silence.max(Duration::from_secs(1)));
+    let interval = (idle / PROBES).max(Duration::from_secs(1));
+    let keepalive = socket2::TcpKeepalive::new().with_time(idle.max(Duration::from_secs(1)));
     keepalive.with_interval(interval).with_retries(PROBES)
 }
 
-/// Fails if another process listens there: [`listen`] would share the port with it.
+/// Checks that no other process listens on `address`, since [`listen`] would share the port with it.
+///
+/// # Errors
+///
+/// Fails if the address is in use or cannot be bound.
 pub fn check_unused(address: SocketAddr) -> io::Result<()> {
     use socket2::{Domain, Socket, Type};
     // Only bound: a listener would accept connections and reset them.
@@ -63,7 +75,11 @@ pub fn check_unused(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-/// Resolves an address.
+/// Resolves an address to its first socket address.
+///
+/// # Errors
+///
+/// Fails if the DNS lookup fails or returns no address.
 pub async fn resolve(address: &Address) -> io::Result<SocketAddr> {
     match address {
         Address::Socket(address) => Ok(*address),
@@ -74,7 +90,7 @@ pub async fn resolve(address: &Address) -> io::Result<SocketAddr> {
     }
 }
 
-/// Whether the node agent's eBPF programs identify callers on this node. They answer on any socket, even an
+/// Returns whether the node agent's eBPF programs identify callers on this node. They answer on any socket, even an
 /// unconnected one.
 pub fn kernel_identifies_callers() -> bool {
     use socket2::{Domain, Socket, Type};
@@ -82,12 +98,20 @@ pub fn kernel_identifies_callers() -> bool {
     socket.is_ok_and(|socket| matches!(socket_options::kernel_caller(&socket), Ok(Some(_))))
 }
 
-/// The addresses of `host:port`.
+/// Resolves `host:port` to all its socket addresses.
+///
+/// # Errors
+///
+/// Fails if the text is malformed or the DNS lookup fails.
 pub async fn resolve_all(host_and_port: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(host_and_port).await?.collect())
 }
 
-/// Connects within `timeout`, without Nagle's algorithm. Reads fail within a minute if the peer has disappeared.
+/// Connects with `TCP_NODELAY` and keepalive, so that reads fail within a minute if the peer has disappeared.
+///
+/// # Errors
+///
+/// Fails if name resolution or the connection fails, or after `timeout`.
 pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStream> {
     let connecting = async {
         match address {
@@ -99,11 +123,15 @@ pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStre
         .await
         .map_err(|_elapsed| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
     stream.set_nodelay(true)?;
-    socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive(SILENCE_MAX))?;
+    socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive(KEEPALIVE_IDLE))?;
     Ok(stream)
 }
 
 /// Waits for a response and drives its connection in the same task.
+///
+/// # Errors
+///
+/// Returns the first error of either future.
 pub async fn drive<T, E: From<hyper::Error>>(
     answer: impl Future<Output = Result<T, E>>,
     connection: impl Future<Output = hyper::Result<()>>,
@@ -121,6 +149,10 @@ pub async fn drive<T, E: From<hyper::Error>>(
 }
 
 /// Limits the kernel's queues of a stream, in bytes, so that urgent data does not wait behind more than that.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects a socket option.
 pub fn limit_queues(stream: &TcpStream, unsent: u32, unread: usize) -> io::Result<()> {
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_notsent_lowat(unsent)?;
@@ -146,13 +178,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_that_disappear_are_noticed() {
+    async fn outbound_connections_use_keepalive() {
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
-        let stream = connect(&address, Duration::from_secs(5)).await.unwrap();
+        let stream = connect(&address, Duration::from_secs(60)).await.unwrap();
         let socket = socket2::SockRef::from(&stream);
         assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), SILENCE_MAX);
+        assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
         assert_eq!(socket.tcp_keepalive_retries().unwrap(), 3);
     }
 }

@@ -1,10 +1,11 @@
-//! Whether this process should get traffic. Each part that must be up first holds a blocker until it is.
+//! Tracks whether this process should receive traffic. Each required component holds a blocker until it has started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+/// The readiness state of the process. Clones share it.
 #[derive(Clone, Default)]
 pub struct Readiness {
     pending: Arc<Mutex<BTreeSet<&'static str>>>,
@@ -18,22 +19,23 @@ pub struct ReadinessBlocker {
 }
 
 impl Readiness {
-    /// `name` is reported by `/ready` as pending.
+    /// Blocks readiness until the guard is dropped. `/ready` reports `name` as pending.
     pub fn block(&self, name: &'static str) -> ReadinessBlocker {
         self.pending.lock().insert(name);
         ReadinessBlocker { name, readiness: self.clone() }
     }
 
-    /// Reports that a part is unavailable while the rest serves, and why. `None`: it is available again.
+    /// Marks the process as degraded but still serving, with a reason. `None` clears the mark.
     pub fn impair(&self, what: Option<&'static str>) {
         *self.impairment.lock() = what;
     }
 
+    /// Returns the reason why the process is degraded, if it is.
     pub fn impairment(&self) -> Option<&'static str> {
         *self.impairment.lock()
     }
 
-    /// The blockers' names; empty when ready.
+    /// Returns the blockers' names; empty when ready.
     pub fn pending(&self) -> Vec<&'static str> {
         self.pending.lock().iter().copied().collect()
     }

@@ -2,47 +2,49 @@
 
 use std::path::Path;
 
-/// A connection, and what its request opens: a connection to a function, or the file of a stored body.
+/// File descriptors per client connection: its socket, plus an upstream connection or a body file.
 const FILES_PER_CONNECTION: u64 = 2;
 
-/// Of the container's memory. A connection with the longest head and a request in flight takes about 75 KiB; the rest
-/// is for everything else.
+/// Container memory budgeted per connection, in bytes. A connection with maximum-size headers and a request in flight
+/// takes about 75 KiB; the rest is headroom.
 const MEMORY_PER_CONNECTION: u64 = 128 << 10;
 
-/// Version 1 of cgroups reports a value a little below `i64::MAX` if there is no limit.
+/// Limits from this value up mean unlimited: cgroup v1 reports a little below `i64::MAX` in that case.
 const UNLIMITED_MEMORY: u64 = 1 << 60;
 
+/// The resource limits of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessResources {
-    /// Open file descriptors (`ulimit -n`).
+    /// Maximum open file descriptors (`ulimit -n`).
     pub files: u64,
-    /// The lowest limit of the process's cgroups.
+    /// Lowest memory limit of the process's cgroups, in bytes.
     pub memory: Option<u64>,
 }
 
 impl ProcessResources {
+    /// Reads the limits of the current process.
     pub fn of_process() -> Self {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self { files: files.unwrap_or(u64::MAX), memory: memory_limit(&groups, Path::new("/sys/fs/cgroup")) }
     }
 
-    /// Client connections, each with a request in flight, that fit the limits. They may use three quarters of the
-    /// files.
+    /// Returns how many client connections fit the limits, each with a request in flight. They may use three quarters
+    /// of the file descriptors.
     pub fn connections(&self) -> u64 {
         let by_files = self.files / 4 * 3 / FILES_PER_CONNECTION;
         let by_memory = self.memory.map_or(u64::MAX, |memory| memory / MEMORY_PER_CONNECTION);
         by_files.min(by_memory).max(1)
     }
 
-    /// Idle connections to functions: an eighth of the files. The remaining eighth is for listeners, the store, other
-    /// gateways, probes and deliveries.
-    pub fn kept_upstream(&self) -> u64 {
+    /// Returns the limit on idle upstream connections: an eighth of the file descriptors. The remaining eighth is for
+    /// listeners, the store, peers, probes and deliveries.
+    pub fn idle_upstream_max(&self) -> u64 {
         self.files / 8
     }
 }
 
-/// The lowest limit of the process's cgroup and those above it. `groups` is the text of `/proc/self/cgroup`.
+/// Returns the lowest limit of the process's cgroup and those above it. `groups` is the text of `/proc/self/cgroup`.
 fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (_, line) = line.split_once(':')?;
@@ -77,7 +79,7 @@ mod tests {
         ] {
             let resources = ProcessResources { files, memory };
             assert_eq!(resources.connections(), connections, "{resources:?}");
-            assert!(resources.connections() * 2 + resources.kept_upstream() <= files.max(2), "{resources:?}");
+            assert!(resources.connections() * 2 + resources.idle_upstream_max() <= files.max(2), "{resources:?}");
         }
     }
 

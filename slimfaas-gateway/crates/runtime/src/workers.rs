@@ -1,5 +1,5 @@
-//! The long-running tasks of the process, by name. One that ends early or panics is a failure of the whole process,
-//! which would otherwise look healthy and do only a part of its work.
+//! Supervises the long-running tasks of the process. A worker that exits early or panics fails the whole process, which
+//! would otherwise look healthy while doing only part of its work.
 
 use std::io;
 use std::time::Duration;
@@ -7,21 +7,27 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{Id, JoinError, JoinSet};
 
+/// A set of named, supervised tasks. Dropping the set aborts them.
 #[derive(Default)]
 pub struct Workers {
     tasks: JoinSet<io::Result<()>>,
     names: Vec<(Id, String)>,
 }
 
+/// The unexpected exit of a worker.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("worker {worker:?} {problem}")]
 pub struct WorkerFailure {
+    /// Name of the worker.
     pub worker: String,
+    /// Description of the exit, such as `failed: disk full`.
     pub problem: String,
+    /// The worker panicked.
     pub is_panic: bool,
 }
 
 impl Workers {
+    /// Spawns a worker on the current runtime.
     pub fn spawn(&mut self, name: impl Into<String>, work: impl Future<Output = io::Result<()>> + Send + 'static) {
         let task = self.tasks.spawn(work);
         self.names.push((task.id(), name.into()));
@@ -83,10 +89,10 @@ impl Workers {
     }
 }
 
-/// For aborted tasks to be dropped.
+/// Maximum wait for aborted tasks to be dropped.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For workers with tasks of their own: continues a panic of such a task. `None`: it was aborted.
+/// Returns the output of a joined task, or `None` if it was aborted. Propagates the task's panic.
 pub fn unless_panicked<T>(ended: Result<T, JoinError>) -> Option<T> {
     match ended {
         Ok(value) => Some(value),

@@ -1,10 +1,10 @@
-//! What this node may scale: of several gateway nodes, one leads.
+//! The scaling decisions that this gateway may act on: one of several gateways is the leader.
 
 use tokio::sync::watch;
 
 use crate::decide::{Decision, Reason};
 
-/// The role of this node among its peers, now.
+/// The current role of this gateway among its peers.
 #[derive(Clone)]
 pub struct Authority {
     leads: watch::Receiver<bool>,
@@ -12,12 +12,13 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// `leads`: true on one node at a time. `knows_all`: every peer has reported its calls to this node.
+    /// Follows two signals: `leads` is true on one gateway at a time, and `knows_all` while every peer has reported its
+    /// calls to this gateway.
     pub fn new(leads: watch::Receiver<bool>, knows_all: watch::Receiver<bool>) -> Self {
         Self { leads, knows_all }
     }
 
-    /// For a single gateway.
+    /// Returns the authority of a gateway without peers, which always leads.
     pub fn sole() -> Self {
         Self { leads: watch::Sender::new(true).subscribe(), knows_all: watch::Sender::new(true).subscribe() }
     }
@@ -26,8 +27,8 @@ impl Authority {
         *self.leads.borrow()
     }
 
-    /// Whether this node acts on a decision. The leader does, but scales nothing down while a peer is silent, since
-    /// that peer may be calling the function. Any node wakes functions that requests wait for.
+    /// Returns whether this gateway acts on a decision. The leader does, but scales nothing down while a peer is
+    /// silent, since that peer may be calling the function. Any gateway wakes functions that requests wait for.
     pub(crate) fn allows(&self, from: u32, decision: &Decision) -> bool {
         if self.leads() {
             return decision.replicas > from || *self.knows_all.borrow();
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_scales_and_every_node_wakes() {
+    fn leader_scales_and_every_gateway_wakes() {
         let decision = |replicas, reason: &Reason| Decision { replicas, reason: reason.clone(), ..Decision::default() };
         let of = |leads, knows_all| {
             Authority::new(watch::Sender::new(leads).subscribe(), watch::Sender::new(knows_all).subscribe())

@@ -1,4 +1,4 @@
-//! How many replicas a function should have, and why. Pure: every input is a value, time comes as ages.
+//! Decides how many replicas a function should have, and why. Pure. Times are passed as ages.
 //!
 //! A function is needed while requests wait for it, or if it was used less than its inactivity timeout ago; uses
 //! include those of its dependents, transitively, and its schedule. Needed: at least `ReplicasAtStart`, more if its
@@ -14,19 +14,19 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::demand::{DemandSummary, Needed};
-use crate::depends::Blocker;
+use crate::depends::{Blocker, OwnActivity};
 use crate::forecast::ExpectedCall;
 
 /// The end of a request is not reported to the scaler, so a busy function is checked again after its inactivity
 /// timeout: it cannot be idle earlier. This bounds the interval for a timeout of zero.
 const BUSY_RECHECK_MIN: Duration = Duration::from_secs(1);
 
-/// How often frozen functions are checked for an agent that has become silent.
+/// Interval at which frozen functions are checked for an agent that has become silent.
 const FROZEN_RECHECK: Duration = Duration::from_secs(60);
 
 /// One function at one moment. Ages are times from an event to this moment, at most a millisecond too short.
 #[derive(Clone, Debug)]
-pub struct Reading<'a> {
+pub(crate) struct ScaleInput<'a> {
     pub spec: &'a FunctionSpec,
     pub replicas_requested: u32,
     pub replicas_ready: u32,
@@ -34,36 +34,36 @@ pub struct Reading<'a> {
     pub waiting: u32,
     /// Requests being answered.
     pub in_flight: u32,
-    /// Since the last call; `None`: never called.
+    /// Time since the last call; `None` if there was none.
     pub since_call: Option<Duration>,
-    /// Since the gateway first saw the function.
+    /// Time since the gateway first saw the function.
     pub since_seen: Duration,
-    /// Since the last call of any function; zero while one is being answered.
+    /// Time since the last call of any function; zero while one is in flight.
     pub since_any_call: Option<Duration>,
     /// A function that was never called counts as called when it was first seen.
     pub awake_when_never_called: bool,
     pub schedule: ScheduleAges,
-    /// What the functions that depend on this one ask of it.
+    /// Activity of the functions that depend on this one.
     pub dependents: Dependents,
     /// A dependency that is not ready.
     pub blocked_by: Option<Blocker>,
-    /// The cluster found no place for a pod of it.
+    /// One of the function's pods cannot be scheduled.
     pub unschedulable: bool,
-    /// What the demand rule says; `None`: its owner has not asked for it.
+    /// Recommendation of the demand rule; `None` if the function does not scale by demand.
     pub demand: Option<Needed>,
-    /// Another program that sets the replicas too.
+    /// An external autoscaler that sets the replicas too.
     pub autoscaler: Option<&'a Autoscaler>,
-    /// What its triggers ask for; `None`: it has none.
+    /// Replicas that the triggers ask for; `None` without triggers.
     pub triggers: Option<u32>,
-    /// Its calls come by the clock.
+    /// The next call, if calls are periodic.
     pub expected: Option<ExpectedCall>,
-    /// Its pods may be frozen when it is not needed.
+    /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
 }
 
-/// `scaler::schedule::Outcome`, as times from or to this moment.
+/// The [`crate::schedule::ScheduleOutcome`], as durations from or to this moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ScheduleAges {
+pub(crate) struct ScheduleAges {
     pub since_wake: Option<Duration>,
     pub idle_timeout: Option<Duration>,
     pub change_in: Option<Duration>,
@@ -71,53 +71,46 @@ pub struct ScheduleAges {
 
 /// Activity of the functions that depend, directly or not, on this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dependents {
-    /// One that has requests now, or is not up yet though it should be.
+pub(crate) struct Dependents {
+    /// A dependent that has requests now, or is not up yet though it should be.
     pub waiting: Option<FunctionId>,
-    /// The one that was used last, and how long ago.
+    /// The most recently used dependent, with the time since that use.
     pub called: Option<(Duration, FunctionId)>,
-}
-
-/// What a function asks of those it depends on, by itself: without what its own dependents ask of it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Own {
-    /// Requests wait or are being answered.
-    pub busy: bool,
-    /// It should be up and is not, so its dependencies must be.
-    pub starting: bool,
-    pub since_used: Option<Duration>,
 }
 
 /// Wanted replicas of one function.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
+    /// Desired number of replicas.
     pub replicas: u32,
+    /// The reason for that number.
     pub reason: Reason,
-    /// When the decision may change though nothing happens; `None`: never.
+    /// Time until the decision may change without any event; `None`: never.
     pub next: Option<Duration>,
-    /// A call to it, or to a function that depends on it, would change this decision or those for its dependencies.
+    /// A call to the function or to a dependent would change this decision or those for its dependencies.
     pub awaits_call: bool,
-    /// How long the function stays needed if nothing happens; `None`: it is not needed.
+    /// Time for which the function stays needed without further calls; `None`: it is not needed.
     pub needed_for: Option<Duration>,
-    /// How long replicas that are not needed stay, frozen.
+    /// Time for which unneeded replicas are kept frozen.
     pub frozen_for: Option<Duration>,
+    /// Permission to freeze the function's pods.
     pub may_freeze: MayFreeze,
     /// The inactivity timeout that applied.
     pub idle_timeout: Duration,
-    /// What the demand rule wants, also where another program decides.
+    /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
     pub demand: Option<(u32, DemandSummary)>,
 }
 
-/// Why a function has the replicas that it has.
+/// The reason for a function's number of replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Reason {
-    /// Requests wait for it.
+    /// Requests wait for the function.
     WaitingRequests,
     /// Requests are being answered.
     Busy,
-    /// Called within its inactivity timeout.
+    /// The function was called within its inactivity timeout.
     Call,
-    /// A wake-up of its schedule within its inactivity timeout.
+    /// A scheduled wake-up occurred within the inactivity timeout.
     Schedule,
     /// A function that depends on it has requests, or waits to start.
     DependentWaiting(FunctionId),
@@ -125,33 +118,33 @@ pub enum Reason {
     DependentCalled(FunctionId),
     /// Some function was called, and this one wakes with any.
     AnyCalled,
-    /// Never called, and the operator wants such functions awake at first.
+    /// The function was never called, and the operator wants such functions awake at first.
     NeverCalled,
-    /// Found running when first seen: when it was last called is not known, so it gets one inactivity timeout.
+    /// The function was running when first seen. Its last call is unknown, so it gets one inactivity timeout.
     FoundRunning,
-    /// Not needed.
+    /// The function is not needed.
     #[default]
     Idle,
-    /// Not needed, and its owner asked for a minimum.
+    /// The function is not needed, but has a minimum number of replicas.
     ReplicasMin,
-    /// Not needed, and its owner wants it frozen for a time.
+    /// The function is not needed, and is kept frozen for a time.
     Frozen,
-    /// Needed, but what it depends on is not ready.
+    /// The function is needed, but a dependency is not ready.
     BlockedByDependency(Blocker),
-    /// More replicas are wanted, but the cluster has no place for those already asked for.
+    /// More replicas are wanted, but the cluster cannot schedule those already requested.
     Unschedulable,
-    /// Its calls need more or fewer replicas than it has.
+    /// The load needs more or fewer replicas than the function has.
     Demand(DemandSummary),
-    /// Another program sets its replicas.
+    /// An external autoscaler sets the replicas.
     Autoscaler(Autoscaler),
-    /// The triggers of `SlimFaas/Scale`.
+    /// The triggers of `SlimFaas/Scale` set the replicas.
     Triggers,
-    /// Its calls come by the clock, and the next one is due.
+    /// Calls are periodic, and the next one is due.
     ExpectedCall,
 }
 
 impl Reason {
-    /// Stable text, for a metric's label.
+    /// Returns the stable value of the metric label `reason`.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::WaitingRequests => "waiting_requests",
@@ -188,7 +181,7 @@ impl fmt::Display for Reason {
 }
 
 /// Decides for one function.
-pub fn decide(reading: &Reading<'_>) -> Decision {
+pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
     let requested = reading.replicas_requested;
     // An autoscaler with a minimum would raise a lower number at once.
     let autoscaler_min = reading.autoscaler.map_or(0, |autoscaler| autoscaler.replicas_min);
@@ -204,7 +197,7 @@ pub fn decide(reading: &Reading<'_>) -> Decision {
         }
         (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
         (Some(need), None, None) if reading.triggers.is_none() || requested == 0 => {
-            // More than the floor is the owner's wish: it stays while the function is needed.
+            // Replicas above the floor were requested by the owner: they stay while the function is needed.
             (requested.max(floor), need.reason, Some(need.lasts))
         }
         (Some(need), None, demand) => {
@@ -261,8 +254,8 @@ pub fn decide(reading: &Reading<'_>) -> Decision {
     decision
 }
 
-/// What the function asks of its dependencies by itself.
-pub fn own(reading: &Reading<'_>) -> Own {
+/// Returns the function's own activity, which keeps its dependencies awake.
+pub(crate) fn own(reading: &ScaleInput<'_>) -> OwnActivity {
     let busy = reading.waiting > 0 || reading.in_flight > 0;
     let since_used = reading.uses().filter_map(|(age, _)| age).min();
     let is_expected = matches!(reading.expected, Some(ExpectedCall::Now(_)));
@@ -270,23 +263,23 @@ pub fn own(reading: &Reading<'_>) -> Own {
     let used = busy || is_expected || is_wanted || since_used.is_some_and(|age| age < reading.idle_timeout());
     let wanted = if used { replicas_when_needed(reading.spec) } else { reading.spec.replicas_min };
     let starting = wanted > 0 && (reading.replicas_requested < wanted || reading.replicas_ready == 0);
-    Own { busy, starting, since_used }
+    OwnActivity { busy, starting, since_used }
 }
 
-/// Whether a call would make the function start, or need its dependencies for a start that goes on.
-pub(crate) fn would_start(reading: &Reading<'_>) -> bool {
+/// Returns whether a call would make the function start, or need its dependencies for a start that goes on.
+pub(crate) fn would_start(reading: &ScaleInput<'_>) -> bool {
     let is_up = reading.replicas_requested >= replicas_when_needed(reading.spec) && reading.replicas_ready > 0;
     !is_up && !own(reading).starting
 }
 
-/// Until the function's own uses no longer ask for its dependencies, if nothing happens; `None`: they do not.
-pub(crate) fn unused_in(reading: &Reading<'_>) -> Option<Duration> {
+/// Returns the time until the function's own activity stops keeping its dependencies awake; `None`: it does not.
+pub(crate) fn unused_in(reading: &ScaleInput<'_>) -> Option<Duration> {
     let since_used = reading.uses().filter_map(|(age, _)| age).min()?;
     reading.idle_timeout().checked_sub(since_used).filter(|left| !left.is_zero())
 }
 
-/// `ReplicasAtStart` may be below `ReplicasMin`, which then wins; and it may be zero: as nothing would ever answer the
-/// call that needs the function (or make it ready for its dependents), that means one.
+/// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and `ReplicasMin`, and at least
+/// one, since nothing would answer the call otherwise.
 pub(crate) fn replicas_when_needed(spec: &FunctionSpec) -> u32 {
     spec.replicas_min.max(replicas_to_be_ready(spec))
 }
@@ -298,16 +291,16 @@ pub(crate) fn replicas_to_be_ready(spec: &FunctionSpec) -> u32 {
 
 struct Need {
     reason: Reason,
-    /// How long the function stays needed if nothing happens.
+    /// Time for which the function stays needed without further calls.
     lasts: Duration,
 }
 
-impl Reading<'_> {
+impl ScaleInput<'_> {
     fn idle_timeout(&self) -> Duration {
         self.schedule.idle_timeout.unwrap_or(self.spec.idle_timeout)
     }
 
-    /// Its own uses, and how long ago each was.
+    /// Lists the function's own uses, with the age of each.
     fn uses(&self) -> impl Iterator<Item = (Option<Duration>, Reason)> {
         let never_called = self.awake_when_never_called && self.since_call.is_none();
         [
@@ -365,7 +358,7 @@ impl Reading<'_> {
         uses.min().unwrap_or(self.since_seen)
     }
 
-    /// As many replicas of a function that is not needed as a call would start, if they can be frozen.
+    /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
     fn frozen_replicas(&self, floor: u32) -> Option<(u32, Reason, Option<Duration>)> {
         let freeze_for = self.spec.freeze_for?;
         if !self.can_freeze() || self.replicas_when_unneeded().1 != Reason::Idle || self.replicas_requested == 0 {

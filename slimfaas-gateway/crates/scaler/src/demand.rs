@@ -1,105 +1,124 @@
-//! How many replicas a function needs for its calls. Pure: what the gateways counted comes in, with times since a start.
+//! Computes how many replicas a function needs for its load. Pure.
 //!
-//! The answer follows from what callers do (calls per second) and from what a replica can do (calls at once, duration of
-//! a call). Calls in flight and waiting grow with every bottleneck, also with a full database, so they never decide
-//! alone. [`needed`] has the steps in order; `docs/scaling.md` explains them, `tests/sim/src/scaling.rs` measures them.
+//! The result follows from the arrival rate and from a replica's capacity (concurrency and call duration). Calls in
+//! flight and waiting grow with every bottleneck, such as a saturated database, so they never decide alone. [`needed`]
+//! has the steps in order; `docs/scaling.md` explains them, `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Calls are counted over this time,
-const STEADY: Duration = Duration::from_secs(60);
-/// or over this one if fewer than [`ENOUGH`] ended.
-const LONG: Duration = Duration::from_secs(600);
-/// Ended calls from which something is learnt.
-const ENOUGH: f64 = 20.0;
-/// A rise is looked for within one start-up time, within these bounds,
+/// Window over which calls are counted.
+const STABLE_WINDOW: Duration = Duration::from_secs(60);
+/// Window that is used instead if fewer than [`CALLS_MIN`] calls ended.
+const LONG_WINDOW: Duration = Duration::from_secs(600);
+/// Minimum number of completed calls for an estimate.
+const CALLS_MIN: f64 = 20.0;
+/// Bounds of the window in which a rising rate is detected; the window is one start-up time.
 const RISE_MIN: Duration = Duration::from_secs(2);
 const RISE_MAX: Duration = Duration::from_secs(15);
-/// and believed if it is so many standard deviations beyond chance.
-const SURE: f64 = 2.0;
-/// The promise: at most this part of the calls waits longer than [`WAIT_OK`], or than half of a call's duration.
+/// Standard deviations by which a rise must exceed random variation.
+const RISE_SIGMAS: f64 = 2.0;
+/// Latency objective: at most this fraction of calls waits longer than [`WAIT_TARGET_SECS`], or than half a
+/// call's duration.
 const LATE_MAX: f64 = 0.05;
-const WAIT_OK: f64 = 1.0;
-/// Calls that take so many times their usual duration have another bottleneck than too few replicas.
-const SLOWER_MAX: f64 = 1.5;
-/// To clear what waits, at most so many times the replicas that the load needs.
-const CLEAR_MAX: u32 = 2;
+/// Acceptable wait for a slot, in seconds.
+const WAIT_TARGET_SECS: f64 = 1.0;
+/// Slowdown factor beyond which the bottleneck is assumed not to be the number of replicas.
+const SLOWDOWN_MAX: f64 = 1.5;
+/// Maximum replicas for clearing a backlog, as a multiple of those that the load needs.
+const BACKLOG_FACTOR_MAX: u32 = 2;
 /// Replicas that may start at the same time, or as many as are ready.
 const STARTING_MAX: u32 = 10;
-/// How long replicas stay that the load needed,
-const HOLD: Duration = Duration::from_secs(300);
-/// and those that were needed to clear what waited.
-const HOLD_CLEARING: Duration = Duration::from_secs(60);
-/// Least time between two steps down.
-const LOWER_EVERY: Duration = Duration::from_secs(30);
-/// Of a replica of which nothing is known: calls at once, seconds for each, and the time to start.
+/// Scale-down stabilization window for replicas that the load needed.
+const STABILIZATION: Duration = Duration::from_secs(300);
+/// Scale-down stabilization window for replicas that cleared a backlog.
+const BACKLOG_STABILIZATION: Duration = Duration::from_secs(60);
+/// Minimum interval between two scale-downs.
+const SCALE_DOWN_INTERVAL: Duration = Duration::from_secs(30);
+/// Assumed concurrency of a replica before it is measured.
 const SLOTS_UNKNOWN: u32 = 10;
+/// Assumed call duration before it is measured, in seconds.
 const DURATION_UNKNOWN: f64 = 0.3;
+/// Assumed start-up time before it is measured.
 const START_UP_UNKNOWN: Duration = Duration::from_secs(5);
-/// What was learnt counts half after this time.
+/// Half-life of the estimates, in seconds.
 const HALF_LIFE: f64 = 1800.0;
-/// The throughput of replicas is measured over this time if several gateways count: messages come late or two at a time.
-const EVEN: Duration = Duration::from_secs(3);
+/// Window of the throughput measurement with several gateways, whose digests may arrive late or together.
+const PEER_WINDOW: Duration = Duration::from_secs(3);
 /// Interval of the decisions while there are calls.
-const EVERY: Duration = Duration::from_secs(1);
-/// Above this load (in slots) a square root replaces the exact formula.
+const DECISION_INTERVAL: Duration = Duration::from_secs(1);
+/// Load, in busy slots, above which square-root staffing replaces the exact formula.
 const LOAD_EXACT_MAX: f64 = 500.0;
 
-/// What all gateways together know about one function at one moment.
+/// The load of one function at one moment, summed over all gateways.
 #[derive(Clone, Debug, Default)]
 pub struct Demand {
-    /// Since any fixed start.
+    /// Time since an arbitrary fixed origin.
     pub at: Duration,
-    /// Calls that came and that ended, and the time that they spent in slots: sums since the memory was created.
-    pub came: u64,
+    /// Calls that have arrived since the [`DemandMemory`] was created.
+    pub arrived: u64,
+    /// Calls that have ended since the [`DemandMemory`] was created.
     pub ended: u64,
+    /// Total time that calls have spent in flight since the [`DemandMemory`] was created.
     pub busy: Duration,
+    /// Calls that replicas are serving.
     pub in_flight: u32,
+    /// Calls that wait for a replica or a slot.
     pub waiting: u32,
+    /// Replicas that the workload requests.
     pub replicas_requested: u32,
+    /// Replicas that can serve.
     pub replicas_ready: u32,
     /// Usual time from a new replica's creation until it is ready; `None`: not known yet.
     pub start_up: Option<Duration>,
-    /// The owner's bounds of the calls in flight, for each replica and for the function.
+    /// Concurrency limit of each replica.
     pub slots_per_replica: Option<u32>,
-    pub slots_in_all: Option<u32>,
+    /// Concurrency limit of the whole function.
+    pub slots_per_function: Option<u32>,
+    /// Lower bound of the recommendation.
     pub replicas_min: u32,
+    /// Upper bound of the recommendation.
     pub replicas_max: u32,
-    /// Other gateways have counted too.
+    /// The counts include reports of peers.
     pub has_peers: bool,
 }
 
+/// The recommendation of the demand rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Needed {
+    /// Recommended number of replicas.
     pub replicas: u32,
+    /// The measurements behind the recommendation.
     pub because: DemandSummary,
-    /// When to ask again though nothing happens; `None`: not before the next call.
+    /// Time until the next evaluation; `None`: not before the next call.
     pub next: Option<Duration>,
 }
 
-/// What the number of replicas follows from.
+/// The measurements that a recommendation follows from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DemandSummary {
+    /// The factor that determined the number of replicas.
     pub reason: DemandReason,
+    /// Estimated arrival rate, in calls per minute.
     pub calls_per_minute: u32,
+    /// Estimated duration of a call, in milliseconds.
     pub call_millis: u32,
-    /// Calls on which a replica truly works at once.
+    /// Effective concurrency of one replica.
     pub slots_per_replica: u32,
 }
 
-/// What determined the number of replicas.
+/// The factor that determined the number of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DemandReason {
     /// The rate of calls and their duration.
     Load,
-    /// More than the load needs, to clear what waits.
+    /// A backlog needs more replicas than the load alone.
     Waiting,
-    /// More are needed, but enough are starting already.
+    /// More replicas are needed, but the limit of concurrent starts is reached.
     Starting,
-    /// Fewer are needed, but more were needed a short time ago, or the last step down was.
+    /// Fewer replicas are needed, but scale-down stabilization keeps them.
     Hold,
-    /// The owner's bounds.
+    /// The configured minimum, maximum or concurrency limit applies.
     Bounds,
 }
 
@@ -108,41 +127,41 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let now = memory.record(load);
     let start_up = load.start_up.unwrap_or(START_UP_UNKNOWN).max(RISE_MIN);
 
-    // What the load needs: the slots that are busy on average, and spare ones for the promise.
+    // The load needs the slots that are busy on average, and spare ones for the latency objective.
     let duration = memory.duration;
     let rate = memory.arrival_rate(start_up.min(RISE_MAX));
     let offered = rate * duration;
     let slots = memory.throughput.slots(duration, load.slots_per_replica);
     let for_load = replicas_for(offered, duration, slots);
 
-    // What clears within one start-up time the calls that wait, at the gateways and in replicas with too many.
+    // The backlog, at the gateways and in overloaded replicas, should clear within one start-up time.
     let ready_slots = slots.saturating_mul(load.replicas_ready.max(1));
     let waiting = f64::from(load.waiting) + f64::from(load.in_flight.saturating_sub(ready_slots));
     let to_clear = waiting * (duration / start_up.as_secs_f64()).min(1.0);
     let clearing = ceil((offered + to_clear) / f64::from(slots) - 1e-9);
 
-    let wanted = for_load.max(clearing.min(for_load.saturating_mul(CLEAR_MAX)));
+    let wanted = for_load.max(clearing.min(for_load.saturating_mul(BACKLOG_FACTOR_MAX)));
     let reason = if wanted > for_load { DemandReason::Waiting } else { DemandReason::Load };
     let may_start = load.replicas_ready.saturating_add(load.replicas_ready.max(STARTING_MAX));
     let allowed = may_start.max(load.replicas_requested);
     let (wanted, reason) = if wanted > allowed { (allowed, DemandReason::Starting) } else { (wanted, reason) };
 
-    // Up at once, down late.
-    let held = memory.for_load.most(now, for_load).max(memory.for_clearing.most(now, wanted));
+    // Scale up immediately, and down after stabilization.
+    let held = memory.for_load.update(now, for_load).max(memory.for_clearing.update(now, wanted));
     let (wanted, reason) = if wanted >= load.replicas_requested {
         (wanted, reason)
-    } else if held >= load.replicas_requested || memory.lowered.is_some_and(|at| now - at < LOWER_EVERY) {
+    } else if held >= load.replicas_requested || memory.lowered.is_some_and(|at| now - at < SCALE_DOWN_INTERVAL) {
         (load.replicas_requested, DemandReason::Hold)
     } else {
         (held, if held > wanted { DemandReason::Hold } else { reason })
     };
 
     // More replicas than the function has slots could not work.
-    let useful = load.slots_in_all.map_or(u32::MAX, |all| all.max(1).div_ceil(slots));
+    let useful = load.slots_per_function.map_or(u32::MAX, |all| all.max(1).div_ceil(slots));
     let replicas = wanted.min(load.replicas_max).min(useful).max(load.replicas_min);
     let reason = if replicas == wanted { reason } else { DemandReason::Bounds };
-    let is_quiet = load.in_flight == 0 && load.waiting == 0 && memory.since(LONG).came == 0.0;
-    let next = (!is_quiet || replicas > load.replicas_min).then_some(EVERY);
+    let is_quiet = load.in_flight == 0 && load.waiting == 0 && memory.since(LONG_WINDOW).arrived == 0.0;
+    let next = (!is_quiet || replicas > load.replicas_min).then_some(DECISION_INTERVAL);
     let because = DemandSummary {
         reason,
         calls_per_minute: round(rate * 60.0),
@@ -152,27 +171,27 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     Needed { replicas, because, next }
 }
 
-/// What the rule remembers of one function. Every gateway feeds its own, so that a new leader knows as much as the last.
+/// The rule's state for one function. Every gateway keeps its own, so that a new leader knows as much as the last.
 #[derive(Clone, Debug, Default)]
 pub struct DemandMemory {
-    /// Two at least, the last one of now; about one for each second of the last [`LONG`].
+    /// Samples of the last [`LONG_WINDOW`], about one per second and at least two; the last is the current one.
     samples: VecDeque<DemandSample>,
     throughput: Throughput,
-    /// Seconds that a call takes now,
+    /// Current duration of a call, in seconds.
     duration: f64,
-    /// and while nothing slows it down.
+    /// Duration of a call without contention, in seconds.
     usual: Option<f64>,
-    for_load: Held,
-    for_clearing: Held,
+    for_load: SlidingMax,
+    for_clearing: SlidingMax,
     replicas_requested: u32,
-    /// When the replicas were last seen to become fewer.
+    /// Time of the last observed scale-down.
     lowered: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct DemandSample {
     at: Duration,
-    came: u64,
+    arrived: u64,
     ended: u64,
     busy: Duration,
     in_flight: u32,
@@ -181,18 +200,18 @@ struct DemandSample {
 }
 
 /// Differences between now and an earlier sample.
-struct Counted {
+struct WindowCounts {
     seconds: f64,
-    came: f64,
+    arrived: f64,
     ended: f64,
     busy: f64,
-    /// By how many the calls in flight have changed.
+    /// Change in the number of calls in flight.
     in_flight_change: f64,
     ready_seconds: f64,
 }
 
 impl DemandMemory {
-    /// Returns the time, which never goes back.
+    /// Records a sample; returns its time, which is monotonic.
     fn record(&mut self, load: &Demand) -> Duration {
         let first = DemandSample { at: load.at, ..DemandSample::default() };
         let last = self.samples.back().copied().unwrap_or(first);
@@ -200,8 +219,8 @@ impl DemandMemory {
         if self.samples.is_empty() {
             self.samples.push_back(first);
             // The replicas that are found were requested for a reason.
-            self.for_load = Held::new(HOLD, now, load.replicas_requested);
-            self.for_clearing = Held::new(HOLD_CLEARING, now, 0);
+            self.for_load = SlidingMax::new(STABILIZATION, now, load.replicas_requested);
+            self.for_clearing = SlidingMax::new(BACKLOG_STABILIZATION, now, 0);
         } else if load.replicas_requested < self.replicas_requested {
             self.lowered = Some(now);
         }
@@ -209,33 +228,33 @@ impl DemandMemory {
 
         let passed = (now - last.at).as_secs_f64();
         // While the rule did not run, there were no calls to learn from.
-        let ready_seconds = last.ready_seconds + f64::from(load.replicas_ready) * passed.min(EVEN.as_secs_f64());
+        let ready_seconds = last.ready_seconds + f64::from(load.replicas_ready) * passed.min(PEER_WINDOW.as_secs_f64());
 
         // Asked more often than once a second, the rule replaces the last sample.
         let len = self.samples.len();
-        if len > 1 && last.at - self.samples[len - 2].at < EVERY / 2 {
+        if len > 1 && last.at - self.samples[len - 2].at < DECISION_INTERVAL / 2 {
             self.samples.pop_back();
         }
-        let Demand { came, ended, busy, in_flight, .. } = *load;
-        self.samples.push_back(DemandSample { at: now, came, ended, busy, in_flight, ready_seconds });
-        while self.samples.len() > 2 && now - self.samples[0].at > LONG {
+        let Demand { arrived, ended, busy, in_flight, .. } = *load;
+        self.samples.push_back(DemandSample { at: now, arrived, ended, busy, in_flight, ready_seconds });
+        while self.samples.len() > 2 && now - self.samples[0].at > LONG_WINDOW {
             self.samples.pop_front();
         }
-        let window = if load.has_peers { EVEN } else { EVERY };
+        let window = if load.has_peers { PEER_WINDOW } else { DECISION_INTERVAL };
         self.throughput.learn(&self.since(window), passed);
         self.learn_duration(passed);
         now
     }
 
-    /// What was counted within `window`, or since the function is known. After a pause without calls, everything that was
-    /// counted since is new.
-    fn since(&self, window: Duration) -> Counted {
+    /// Returns the counts within `window`, or since the function is known. After a pause without calls, everything that
+    /// was counted since is new.
+    fn since(&self, window: Duration) -> WindowCounts {
         let now = self.samples[self.samples.len() - 1];
         let first = self.samples.partition_point(|sample| now.at - sample.at > window);
         let then = self.samples[first.min(self.samples.len() - 2)];
-        Counted {
+        WindowCounts {
             seconds: (now.at - then.at).min(window).as_secs_f64().max(1.0),
-            came: now.came.saturating_sub(then.came) as f64,
+            arrived: now.arrived.saturating_sub(then.arrived) as f64,
             ended: now.ended.saturating_sub(then.ended) as f64,
             busy: now.busy.saturating_sub(then.busy).as_secs_f64(),
             in_flight_change: f64::from(now.in_flight) - f64::from(then.in_flight),
@@ -243,15 +262,15 @@ impl DemandMemory {
         }
     }
 
-    /// The time in slots of each call that ended, together with one that took as long as usual. Calls that still run
-    /// count with their time so far.
+    /// Estimates the mean call duration, with one call of the usual duration as a prior. Calls in flight count with
+    /// their time so far.
     fn learn_duration(&mut self, passed: f64) {
-        let minute = self.since(STEADY);
-        let counted = if minute.ended >= ENOUGH { minute } else { self.since(LONG) };
+        let minute = self.since(STABLE_WINDOW);
+        let counted = if minute.ended >= CALLS_MIN { minute } else { self.since(LONG_WINDOW) };
         let measured = (counted.busy + self.usual.unwrap_or(DURATION_UNKNOWN)) / (counted.ended + 1.0);
         let measured = measured.max(0.001);
-        let is_steady = counted.ended >= ENOUGH && counted.in_flight_change.abs() <= 0.1 * counted.ended;
-        // A faster function is believed at once, a slower one takes its time: it may be its database.
+        let is_steady = counted.ended >= CALLS_MIN && counted.in_flight_change.abs() <= 0.1 * counted.ended;
+        // A speed-up is adopted immediately, a slowdown gradually: its cause may be a database.
         self.usual = match self.usual {
             Some(usual) => {
                 let grown = usual * (passed / HALF_LIFE).exp2();
@@ -259,18 +278,18 @@ impl DemandMemory {
             }
             None => is_steady.then_some(measured),
         };
-        self.duration = measured.min(SLOWER_MAX * self.usual.unwrap_or(measured));
+        self.duration = measured.min(SLOWDOWN_MAX * self.usual.unwrap_or(measured));
     }
 
-    /// Calls per second: of the last minute, or of one start-up time if that is more beyond chance.
+    /// Returns calls per second over the last minute, or over one start-up time if that is significantly higher.
     fn arrival_rate(&self, start_up: Duration) -> f64 {
-        let minute = self.since(STEADY);
+        let minute = self.since(STABLE_WINDOW);
         let rise = self.since(start_up);
-        (minute.came / minute.seconds).max((rise.came - SURE * rise.came.sqrt()) / rise.seconds)
+        (minute.arrived / minute.seconds).max((rise.arrived - RISE_SIGMAS * rise.arrived.sqrt()) / rise.seconds)
     }
 }
 
-/// What one replica can do, by classes of calls in flight for each replica: 1, 2, 3 to 4, 5 to 8 and so on.
+/// Throughput of one replica, bucketed by its calls in flight: 1, 2, 3 to 4, 5 to 8 and so on.
 #[derive(Clone, Debug, Default)]
 struct Throughput([LoadClass; 14]);
 
@@ -278,13 +297,13 @@ struct Throughput([LoadClass; 14]);
 struct LoadClass {
     replica_seconds: f64,
     ended: f64,
-    /// Time in slots.
+    /// Total time of calls in flight, in seconds.
     busy: f64,
 }
 
 impl Throughput {
-    /// `passed` seconds went by, in which replicas worked as they did in `counted`.
-    fn learn(&mut self, counted: &Counted, passed: f64) {
+    /// Records `passed` seconds in which replicas worked at the rates of `counted`.
+    fn learn(&mut self, counted: &WindowCounts, passed: f64) {
         let kept = (-passed / HALF_LIFE).exp2();
         for class in &mut self.0 {
             class.replica_seconds *= kept;
@@ -302,10 +321,10 @@ impl Throughput {
         }
     }
 
-    /// Calls on which a replica truly works at once: its largest throughput times the duration of a call.
+    /// Returns a replica's effective concurrency: its highest throughput times the duration of a call.
     fn slots(&self, duration: f64, limit: Option<u32>) -> u32 {
         let limit = limit.map(|limit| limit.max(1));
-        let seen = self.0.iter().filter(|class| class.ended >= ENOUGH);
+        let seen = self.0.iter().filter(|class| class.ended >= CALLS_MIN);
         let work = |class: &LoadClass| class.ended / class.replica_seconds * duration;
         let Some(highest) = seen.clone().next_back() else {
             return limit.unwrap_or(SLOTS_UNKNOWN);
@@ -320,20 +339,20 @@ impl Throughput {
     }
 }
 
-/// The largest value of a time that ends now.
+/// The maximum over a sliding window.
 #[derive(Clone, Debug, Default)]
-struct Held {
+struct SlidingMax {
     lasts: Duration,
-    /// Only those that are larger than all later ones, so they fall.
+    /// Values that are larger than all later ones, hence in descending order.
     values: VecDeque<(Duration, u32)>,
 }
 
-impl Held {
+impl SlidingMax {
     fn new(lasts: Duration, now: Duration, value: u32) -> Self {
         Self { lasts, values: VecDeque::from([(now, value)]) }
     }
 
-    fn most(&mut self, now: Duration, value: u32) -> u32 {
+    fn update(&mut self, now: Duration, value: u32) -> u32 {
         while self.values.back().is_some_and(|(_, last)| *last <= value) {
             self.values.pop_back();
         }
@@ -345,7 +364,7 @@ impl Held {
     }
 }
 
-/// The fewest replicas that keep the promise for an offered load: calls per second times their duration.
+/// Returns the fewest replicas that meet the latency objective for an offered load (arrival rate times duration).
 fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
     if offered <= 0.0 {
         return 0;
@@ -353,8 +372,8 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
     if offered > LOAD_EXACT_MAX {
         return ceil((offered + offered.sqrt()) / f64::from(slots_per_replica));
     }
-    let wait = WAIT_OK.max(duration / 2.0);
-    // Erlang's formulas. B: the part of calls that finds all slots busy, if those calls go away; C: if they wait.
+    let wait = WAIT_TARGET_SECS.max(duration / 2.0);
+    // Erlang B is the fraction of calls that find all slots busy if such calls are dropped; Erlang C, if they wait.
     let mut blocked = 1.0;
     let mut slots = 0_u32;
     loop {
@@ -373,7 +392,7 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
     }
 }
 
-/// Both stop at the bounds of `u32`.
+/// Rounds up, saturating at the bounds of `u32`.
 fn ceil(value: f64) -> u32 {
     value.ceil() as u32
 }

@@ -13,8 +13,6 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 
-use crate::decide::Own;
-
 /// Poll interval for a dependency that is not a function, while a needed function waits for it: nothing reports that it
 /// became ready.
 const RECHECK_OTHER: Duration = Duration::from_millis(200);
@@ -22,10 +20,10 @@ const RECHECK_OTHER: Duration = Duration::from_millis(200);
 /// Poll interval for a dependency that does not exist: most likely a typing error, or a workload yet to be created.
 const RECHECK_UNKNOWN: Duration = Duration::from_secs(5);
 
-/// Who depends on what. Changing a function costs time in proportion to its own dependencies.
+/// The dependencies among functions. Changing a function costs time in proportion to its own dependencies.
 #[derive(Debug, Default)]
 pub(crate) struct DependencyGraph {
-    /// What each function depends on, in the order of its `depends_on`.
+    /// Dependencies of each function, in the order of its `depends_on`.
     functions: BTreeMap<FunctionId, Vec<Edge>>,
     /// The functions that name a workload in `depends_on`, whether that workload is a function or not.
     dependents: BTreeMap<FunctionId, BTreeSet<FunctionId>>,
@@ -50,12 +48,12 @@ pub enum BlockerKind {
     Function,
     /// A helper process or a plain workload.
     Other,
-    /// There is nothing of that name.
+    /// No workload or process has that name.
     Unknown,
 }
 
 impl Blocker {
-    /// When to check again; `None`: the table reports the change.
+    /// Returns the time until the next check; `None`: the table reports the change.
     pub(crate) fn recheck(&self) -> Option<Duration> {
         match self.kind {
             BlockerKind::Function => None,
@@ -77,9 +75,19 @@ fn name(dependency: &Dependency) -> &str {
     }
 }
 
-/// What the dependents of a function ask of it, each with one that asks.
+/// A function's own activity, without that of its dependents. It keeps the function's dependencies awake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OwnActivity {
+    /// Requests wait or are in flight.
+    pub busy: bool,
+    /// The function should be up and is not, so its dependencies must be.
+    pub starting: bool,
+    pub since_used: Option<Duration>,
+}
+
+/// The activity of a function's dependents; each field names one dependent that it applies to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct DependentActivity {
     pub busy: Option<FunctionId>,
     pub starting: Option<FunctionId>,
     pub used: Option<(Duration, FunctionId)>,
@@ -141,11 +149,11 @@ impl DependencyGraph {
         reachable(id, |id| self.direct_dependencies(id))
     }
 
-    /// What the dependents of `id` ask of it; `own`: what each asks by itself.
-    pub(crate) fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> Own) -> Asked {
-        let mut asked = Asked::default();
+    /// Combines the activity of the dependents of `id`; `own` returns that of each.
+    pub(crate) fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> OwnActivity) -> DependentActivity {
+        let mut asked = DependentActivity::default();
         for dependent in self.dependents(id) {
-            let Own { busy, starting, since_used } = own(dependent);
+            let OwnActivity { busy, starting, since_used } = own(dependent);
             asked.busy = asked.busy.or_else(|| busy.then(|| dependent.clone()));
             asked.starting = asked.starting.or_else(|| starting.then(|| dependent.clone()));
             if let Some(age) = since_used
@@ -180,7 +188,7 @@ impl DependencyGraph {
         })
     }
 
-    /// What is wrong with the dependencies: cycles, and names that mean nothing.
+    /// Lists the dependency cycles and the dependencies that do not exist.
     pub(crate) fn problems(
         &self,
         other: impl Fn(&FunctionId, &Dependency) -> Option<bool>,
@@ -241,7 +249,7 @@ impl DependencyGraph {
         edge.workload.as_ref().filter(|workload| self.functions.contains_key(*workload))
     }
 
-    /// Whether `to`, on which `from` depends, depends on `from`.
+    /// Returns whether `to`, on which `from` depends, depends on `from`.
     fn is_circular(&self, from: &FunctionId, to: &FunctionId) -> bool {
         to == from || self.dependents(from).contains(to)
     }
@@ -321,7 +329,7 @@ mod tests {
         check_dependents("a:; b: a; c: b; b:", "");
     }
 
-    /// What `a` waits for when only the functions and others named are ready.
+    /// Checks which dependency blocks `a` when only those in `ready` are ready.
     #[track_caller]
     fn check_blocker(text: &str, ready: &[&str], expected: Option<(&str, BlockerKind)>) {
         let other = |dependency: &Dependency| match dependency {
@@ -403,18 +411,20 @@ mod tests {
                 "c" => 5,
                 _ => 0,
             };
-            Own { since_used: Some(Duration::from_secs(secs)), ..Own::default() }
+            OwnActivity { since_used: Some(Duration::from_secs(secs)), ..OwnActivity::default() }
         };
-        let expected = Asked { used: Some((Duration::from_secs(5), id("c"))), ..Asked::default() };
+        let expected =
+            DependentActivity { used: Some((Duration::from_secs(5), id("c"))), ..DependentActivity::default() };
         assert_eq!(graph.asked(&id("a"), used), expected);
-        let own = |id: &FunctionId| Own { busy: &*id.name == "c", starting: &*id.name == "b", since_used: None };
-        let expected = Asked { busy: Some(id("c")), starting: Some(id("b")), used: None };
+        let own =
+            |id: &FunctionId| OwnActivity { busy: &*id.name == "c", starting: &*id.name == "b", since_used: None };
+        let expected = DependentActivity { busy: Some(id("c")), starting: Some(id("b")), used: None };
         assert_eq!(graph.asked(&id("a"), own), expected);
-        assert_eq!(graph.asked(&id("d"), own), Asked::default());
+        assert_eq!(graph.asked(&id("d"), own), DependentActivity::default());
     }
 
     proptest! {
-        /// Whatever the graph, letting each function start once it is not blocked starts them all.
+        /// Starting each function once it is not blocked starts them all, in any graph.
         #[test]
         fn no_graph_deadlocks(edges in proptest::collection::vec(proptest::collection::vec(0..8_usize, 0..4), 8)) {
             let ids: Vec<FunctionId> = (0..8).map(|i| id(&format!("f{i}"))).collect();

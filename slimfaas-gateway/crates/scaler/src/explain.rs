@@ -1,4 +1,4 @@
-//! In which state a function is, and why, in words for people. Pure.
+//! Describes the state of a function and its reason in human-readable text. Pure.
 //!
 //! Reasons come from the scaler's own last decision, never from counts: a wrong reason is worse than none. Times are
 //! ages, since the reader may live in another time zone. They are rounded, so that a text changes at most every ten
@@ -15,22 +15,27 @@ use crate::decide::{Decision, Reason};
 use crate::demand::{DemandReason, DemandSummary};
 use crate::depends::{Blocker, BlockerKind};
 
-/// Shorter failures are part of many starts.
+/// Duration from which a failure needs attention; shorter ones are part of many starts.
 const ATTENTION_AFTER: Duration = Duration::from_secs(10);
 
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
 
+/// The state of a function, as the dashboard and the CLI show it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FunctionState {
-    /// Somebody has to do something.
+    /// An operator has to act.
     Attention,
+    /// Replicas are starting, or wait to be started.
     Starting,
+    /// At least one replica is ready and not frozen.
     Awake,
+    /// The function has no replicas, or only frozen ones.
     Asleep,
 }
 
 impl FunctionState {
+    /// Returns the name of the state in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Attention => "Attention",
@@ -41,78 +46,96 @@ impl FunctionState {
     }
 }
 
-/// Times are milliseconds since 1970.
+/// The state of a function with its explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Explanation {
+    /// The current state.
     pub state: FunctionState,
-    /// One or two sentences.
+    /// The explanation, in one or two sentences.
     pub text: String,
-    /// Begin of the state; `None`: before this gateway started.
+    /// Start of the state, in Unix milliseconds; `None`: before this gateway started.
     pub since: Option<u64>,
-    /// When the function sleeps if nothing happens.
+    /// Time at which the function sleeps unless it is called, in Unix milliseconds.
     pub until: Option<u64>,
 }
 
-/// A function at one moment.
+/// The input of [`explain`]: one function at one moment.
 #[derive(Clone, Debug)]
-pub struct Explained<'a> {
-    /// Milliseconds since 1970.
+pub struct ExplainInput<'a> {
+    /// Current time, in Unix milliseconds.
     pub now: u64,
+    /// The function's parsed annotations.
     pub spec: &'a FunctionSpec,
+    /// Problems with the function's configuration.
     pub problems: &'a [Problem],
+    /// The container image, if there is one.
     pub image: Option<&'a str>,
+    /// Replicas that the workload requests.
     pub replicas_requested: u32,
+    /// Replicas that can serve.
     pub replicas_ready: u32,
-    /// The scaler's last one, and its age. `None`: this cluster does not scale, or the function is new.
+    /// The scaler's last decision, and its age. `None`: this cluster does not scale, or the function is new.
     pub decision: Option<(&'a Decision, Duration)>,
-    /// How long the replicas have been as they are: none, starting or ready.
+    /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
     /// Another client than a gateway has requested the present replicas.
     pub scaled_by_others: bool,
-    /// Why the cluster refuses to scale it.
+    /// The error with which the cluster refuses to scale the function.
     pub refused: Option<&'a str>,
+    /// The failure that keeps a pod from becoming ready.
     pub failure: Option<Failure<'a>>,
-    /// What a start waits for.
+    /// The step that a start is waiting for.
     pub start_step: Option<&'static str>,
+    /// The most recent call, if there was one.
     pub last_call: Option<LastCall<'a>>,
-    /// `None`: its pods are never frozen.
+    /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
+    /// Requests that replicas are serving.
     pub in_flight: u32,
     /// Requests that wait for a replica or a slot.
     pub waiting: u32,
+    /// State of the function's queue.
     pub queue: QueueSummary,
 }
 
-/// Why a pod does not become ready, since the function was last ready.
+/// The reason why a pod has not become ready since the function was last ready.
 #[derive(Clone, Copy, Debug)]
 pub struct Failure<'a> {
-    /// As in Kubernetes: `CrashLoopBackOff`.
+    /// The reason as Kubernetes names it, such as `CrashLoopBackOff`.
     pub reason: &'a str,
+    /// Details reported by the cluster.
     pub message: Option<&'a str>,
+    /// Time since the failure began.
     pub lasts: Duration,
 }
 
+/// The most recent call of a function.
 #[derive(Clone, Copy, Debug)]
 pub struct LastCall<'a> {
+    /// Time since the call.
     pub age: Duration,
-    /// Who called; `None`: not known, or from outside the cluster.
+    /// Name of the caller; `None`: unknown, or outside the cluster.
     pub by: Option<&'a str>,
 }
 
+/// The state of a function's queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueSummary {
     /// Queued requests that are still to be delivered.
     pub pending: u64,
+    /// Number of dead letters.
     pub dead: u64,
+    /// Delivery is paused.
     pub paused: bool,
 }
 
-pub fn explain(function: &Explained<'_>) -> Verdict {
+/// Determines the state of a function and explains it.
+pub fn explain(function: &ExplainInput<'_>) -> Explanation {
     let (state, text) = function.usual();
     let (state, text) = match function.urgent() {
         Some(urgent) => (FunctionState::Attention, urgent),
         None => match function.to_do() {
-            // What the function does is still of interest.
+            // The normal state is still of interest.
             Some(to_do) => (FunctionState::Attention, format!("{to_do} {text}")),
             None => (state, text),
         },
@@ -120,7 +143,7 @@ pub fn explain(function: &Explained<'_>) -> Verdict {
     let failure = function.failure.filter(|_| state == FunctionState::Attention);
     let since = failure.map(|failure| failure.lasts).or(function.unchanged_for);
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Verdict {
+    Explanation {
         state,
         text,
         since: since.map(|age| function.now.saturating_sub(millis(age))),
@@ -128,8 +151,8 @@ pub fn explain(function: &Explained<'_>) -> Verdict {
     }
 }
 
-impl Explained<'_> {
-    /// Why the function cannot have the replicas that it needs.
+impl ExplainInput<'_> {
+    /// Explains why the function cannot have the replicas that it needs.
     fn urgent(&self) -> Option<String> {
         if let Some(Reason::BlockedByDependency(blocker @ Blocker { kind: BlockerKind::Unknown, .. })) = self.reason() {
             let text =
@@ -148,7 +171,7 @@ impl Explained<'_> {
         Some(format!("Cannot be scaled: {}{}", sentence(refused), self.and_waiting()))
     }
 
-    /// What else somebody has to do.
+    /// Describes a less urgent action that an operator has to take.
     fn to_do(&self) -> Option<String> {
         if self.queue.dead > 0 {
             let (count, s) = (self.queue.dead, plural(self.queue.dead));
@@ -264,7 +287,7 @@ impl Explained<'_> {
         }
     }
 
-    /// Why its pods will not be frozen though its owner wants it.
+    /// Explains why the pods will not be frozen although freezing is enabled.
     fn not_frozen(&self) -> String {
         let Some(pods) = &self.frozen else { return String::new() };
         let silence = (pods.unreported > 0).then_some("no node agent reports that it can freeze them");
@@ -292,7 +315,7 @@ impl Explained<'_> {
             (None, _) => "Asleep.".to_owned(),
         };
         if self.queue.paused && self.queue.pending > 0 {
-            return format!("{begin} {} wait: the queue is paused.", stored(self.queue.pending));
+            return format!("{begin} {} wait: the queue is paused.", queued_requests(self.queue.pending));
         }
         format!("{begin} Wakes on the next request.")
     }
@@ -310,7 +333,7 @@ impl Explained<'_> {
         Some(needed_for.saturating_sub(age).max(by_call.unwrap_or_default()))
     }
 
-    /// ` 4 requests wait.`
+    /// Returns a suffix such as ` 4 requests wait.`, or nothing.
     fn and_waiting(&self) -> String {
         let waiting = u64::from(self.waiting) + if self.queue.paused { 0 } else { self.queue.pending };
         match waiting {
@@ -322,7 +345,7 @@ impl Explained<'_> {
 }
 
 impl Failure<'_> {
-    /// What is wrong, and what to check; ends with a full stop.
+    /// Describes the failure and what to check; the text ends with a full stop.
     pub fn describe(&self, image: Option<&str>) -> String {
         let message = self.message.unwrap_or_default();
         let image = image.unwrap_or("of the container");
@@ -342,7 +365,7 @@ impl Failure<'_> {
     }
 }
 
-/// Why the scaler wanted these replicas, after "because".
+/// Describes `reason` as a clause that can follow "because".
 pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
     match reason {
         Reason::WaitingRequests => "a request waits for it".to_owned(),
@@ -366,7 +389,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
     }
 }
 
-/// Why the demand rule wants the replicas that it wants, after "because" and by itself.
+/// Describes the demand rule's recommendation as a clause that can stand alone or follow "because".
 pub fn demanded(demand: &DemandSummary) -> String {
     let DemandSummary { reason, calls_per_minute, call_millis, slots_per_replica } = *demand;
     let rate = if calls_per_minute >= 60 {
@@ -389,7 +412,7 @@ pub fn demanded(demand: &DemandSummary) -> String {
     }
 }
 
-/// An age or a remaining time, rounded down: `40 s`, `11 min`, `3 h`, `5 days`.
+/// Formats an age or a remaining time, rounded down: `40 s`, `11 min`, `3 h`, `5 days`.
 pub fn span(time: Duration) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
@@ -402,7 +425,7 @@ pub fn span(time: Duration) -> String {
     }
 }
 
-/// A configured time: `90 s`, `5 min`, `2 h`.
+/// Formats a configured time without rounding: `90 s`, `5 min`, `2 h`.
 pub(crate) fn exactly(time: Duration) -> String {
     match time.as_secs() {
         secs if secs > 0 && secs % 3600 == 0 => format!("{} h", secs / 3600),
@@ -415,7 +438,7 @@ fn requests(count: u64) -> String {
     format!("{count} request{}", plural(count))
 }
 
-fn stored(count: u64) -> String {
+fn queued_requests(count: u64) -> String {
     format!("{count} queued request{}", plural(count))
 }
 
@@ -423,13 +446,13 @@ fn plural(count: u64) -> &'static str {
     if count == 1 { "" } else { "s" }
 }
 
-/// With a capital letter at the beginning.
+/// Capitalizes the first letter of `text`.
 pub fn capitalized(text: &str) -> String {
     let mut rest = text.chars();
     rest.next().map_or(String::new(), |first| first.to_uppercase().chain(rest).collect())
 }
 
-/// Ends with a full stop.
+/// Terminates `text` with exactly one full stop.
 fn sentence(text: &str) -> String {
     let text = text.trim_end_matches(['.', '\n', ' ']);
     format!("{text}.")

@@ -1,35 +1,35 @@
-//! When a sleeping function will be called next, if its calls come by the clock. Pure.
+//! Predicts the next call of a sleeping function whose calls are periodic. Pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use slimfaas_runtime::clock::Tick;
 
-/// After shorter gaps, most functions are still awake.
+/// Shortest gap between calls that is recorded; after shorter ones, most functions are still awake.
 const GAP_MIN: Duration = Duration::from_secs(600);
-/// Gaps that are remembered,
+/// Number of gaps that are kept.
 const GAPS: usize = 8;
-/// and from how many something follows.
+/// Minimum number of gaps for a forecast.
 const GAPS_MIN: usize = 5;
 /// Replicas that wait longer than this for a call cost more than its cold start.
 const WAIT_MAX: Duration = Duration::from_secs(900);
-/// How much earlier or later than ever before a call may come.
+/// Fraction by which a call may come earlier or later than the recorded gaps suggest.
 const MARGIN: f64 = 0.05;
 
-/// What is remembered of one function.
+/// The call history of one function.
 #[derive(Clone, Debug)]
 pub(crate) struct CallForecast {
     last_call: Tick,
-    /// Between a call and the next one, the latest last.
+    /// Times between consecutive calls, oldest first.
     gaps: VecDeque<Duration>,
 }
 
 /// The next call, as times from this moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExpectedCall {
-    /// Not before this time.
+pub(crate) enum ExpectedCall {
+    /// The call is not expected before this much time has passed.
     In(Duration),
-    /// At any moment, for this time.
+    /// The call is expected at any moment within this time.
     Now(Duration),
 }
 
@@ -40,7 +40,7 @@ impl Default for CallForecast {
 }
 
 impl CallForecast {
-    /// Follows the function's last call. `None`: its calls do not come by the clock, or this one is overdue.
+    /// Records the last call and predicts the next. `None`: calls are not periodic, or the next one is overdue.
     pub(crate) fn expected(&mut self, last_call: Tick, now: Tick) -> Option<ExpectedCall> {
         if self.last_call < last_call {
             let gap = self.last_call.until(last_call);
@@ -62,7 +62,7 @@ impl CallForecast {
         }
     }
 
-    /// The bounds of all gaps but one, which may be an exception.
+    /// Returns the bounds of all gaps but one, which may be an outlier.
     fn usual_gap(&self) -> Option<(Duration, Duration)> {
         if self.gaps.len() < GAPS_MIN {
             return None;
@@ -97,16 +97,16 @@ mod tests {
     #[test]
     fn hourly_calls_are_expected_a_little_early() {
         let hourly = [1, 61, 121, 181, 241, 301];
-        assert_eq!(expected(&hourly[..5], 302), None, "four gaps prove nothing");
+        assert_eq!(expected(&hourly[..5], 302), None, "four gaps are too few");
         assert_eq!(expected(&hourly, 311), Some(ExpectedCall::In(minutes(47))));
         assert_eq!(expected(&hourly, 358), Some(ExpectedCall::Now(minutes(6))));
         assert_eq!(expected(&hourly, 364), None, "it did not come");
-        // The one that did not come is an exception.
+        // The missed call is an outlier.
         assert_eq!(expected(&[1, 61, 121, 181, 241, 301, 421], 431), Some(ExpectedCall::In(minutes(47))));
     }
 
     #[test]
-    fn nothing_is_expected_without_a_rhythm() {
+    fn irregular_calls_have_no_forecast() {
         assert_eq!(expected(&[], 5), None);
         assert_eq!(expected(&[1, 61, 141, 161, 241, 331, 401], 402), None);
         // Calls of a function that is awake anyway.

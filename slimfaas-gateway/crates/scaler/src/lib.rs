@@ -1,8 +1,12 @@
-//! Brings each function to the replicas that `decide` wants.
+//! Decides how many replicas each function needs, and scales it.
 //!
 //! The worker sleeps until a decision may have changed: the table changes, a call needs a function that sleeps, or a
 //! deadline passes. There is no period, and a pass costs time in proportion to the functions concerned.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//!
+//! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`, `forecast`, [`demand`]
+//! (fed by `tracker`) and [`triggers`] (fed by [`scraper`]). `plan` selects the functions to decide for, [`Scaler`]
+//! acts on the decisions within its [`Authority`], and [`explain`] describes them to operators.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod authority;
 pub mod decide;
@@ -40,13 +44,13 @@ use tracing::{debug, error, info, warn};
 
 use crate::decide::{Decision, Reason};
 use crate::depends::{Blocker, BlockerKind};
-use crate::plan::{Moment, Plan};
+use crate::plan::{Moment, ScalePlan};
 
 /// Retry interval after a refused scaling; doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Least time between two passes when the one before had nothing to do, so that a burst of calls costs one pass. The
+/// Minimum interval between two passes when the first had nothing to do, so that a burst of calls costs one pass. The
 /// first call after a quiet millisecond never waits.
 const PASS_SPACING: Duration = Duration::from_millis(1);
 
@@ -55,38 +59,43 @@ const UNKNOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Receives what the scaler does; called on its thread, so it must be quick.
 pub trait ScaleObserver: Send + Sync + 'static {
-    /// The cluster has accepted a new count.
+    /// Reports that the cluster has accepted a new replica count.
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason);
 
-    /// The cluster refused; the scaler tries again later.
+    /// Reports that the cluster refused to scale; the scaler retries later.
     fn refused(&self, _function: &FunctionId, _error: &ScaleError) {}
 
-    /// A pass decided for so many functions, in this time.
+    /// Reports the number of functions that a pass decided for, and its duration.
     fn passed(&self, _functions: usize, _took: Duration) {}
 
-    /// The latest decisions: of each pass, also on gateways that do not scale. `leads`: this gateway scales.
+    /// Reports the decisions of each pass, even on gateways that do not scale. `leads` is true if this one does.
     fn explained(&self, _decisions: &[(Arc<Function>, Decision)], _leads: bool) {}
 }
 
 /// Notifies the scaler that functions are needed. Cheap to clone and to call.
 #[derive(Clone, Default)]
-pub struct WakeHandle(Arc<Inbox>);
+pub struct WakeHandle(Arc<WakeInbox>);
 
 #[derive(Default)]
-struct Inbox {
+struct WakeInbox {
     notify: Notify,
-    /// Each function once, as `Live::is_announced` says.
+    /// Called functions, deduplicated by `Live::is_announced`.
     called: Mutex<Vec<FunctionId>>,
     dependencies_changed: AtomicBool,
 }
 
 impl Wake for WakeHandle {
     fn called(&self, function: &Function, at: Tick) {
-        self.note_call(function, at);
+        function.live.note_call(at);
+        // The scaler awaits calls that wake something: this function, a dependency, or one that wakes with any.
+        if function.live.take_call_awaited() {
+            self.notify(function);
+        }
     }
 
     fn wake(&self, function: &Function, at: Tick) {
-        self.note_call_and_wake(function, at);
+        function.live.note_call(at);
+        self.notify(function);
     }
 }
 
@@ -95,21 +104,6 @@ impl WakeHandle {
     pub fn dependencies_changed(&self) {
         self.0.dependencies_changed.store(true, Ordering::SeqCst);
         self.0.notify.notify_one();
-    }
-
-    /// Records a call, and notifies the scaler if it wakes something: this function, or another one through `DependsOn`
-    /// or by waking with any. For every call, also those to functions that are up.
-    pub(crate) fn note_call(&self, function: &Function, tick: Tick) {
-        function.live.note_call(tick);
-        if function.live.take_call_awaited() {
-            self.notify(function);
-        }
-    }
-
-    /// Records a call and has the scaler decide for the function in any case.
-    pub fn note_call_and_wake(&self, function: &Function, tick: Tick) {
-        function.live.note_call(tick);
-        self.notify(function);
     }
 
     /// Has the scaler decide for the function, whose counters have changed.
@@ -122,17 +116,17 @@ impl WakeHandle {
     }
 }
 
-/// The worker; `run` it once.
+/// The worker that scales all functions.
 pub struct Scaler {
     table: Arc<Table>,
-    /// Of the last change of the table that the plan knows.
+    /// Table generation last applied to the plan.
     generation: u64,
     cluster: Arc<dyn Cluster>,
     observer: Arc<dyn ScaleObserver>,
     wake: WakeHandle,
     authority: Authority,
     wall_clock: Box<dyn Fn() -> DateTime<Utc> + Send + Sync>,
-    plan: Plan,
+    plan: ScalePlan,
     attempts: BTreeMap<FunctionId, ScaleAttempt>,
     blocked: BTreeMap<FunctionId, Blocked>,
 }
@@ -144,11 +138,11 @@ struct ScaleAttempt {
 }
 
 enum AttemptState {
-    /// Not answered yet; refused this many times before.
+    /// The request is in flight, after this many refusals.
     Running(task::Id, u32),
-    /// Refused this many times in a row; no further request before the instant.
+    /// The request was refused this many times in a row, and is not retried before the instant.
     Refused(u32, Instant),
-    /// Accepted; not repeated before the instant, whatever the table shows.
+    /// The request was accepted, and is not repeated before the instant, whatever the table shows.
     Accepted(Instant),
 }
 
@@ -158,16 +152,16 @@ struct Blocked {
     warned: bool,
 }
 
-/// What follows from a decision.
-enum Step {
-    /// Nothing, or nothing before the instant.
+/// The action that follows from a decision.
+enum ScaleStep {
+    /// No request is sent; the function is checked again at the instant, if there is one.
     Wait(Option<Instant>),
     Start {
         failures: u32,
     },
 }
 
-/// The end of a scale request.
+/// The result of a scale request.
 struct Scaled {
     function: FunctionId,
     from: u32,
@@ -177,7 +171,7 @@ struct Scaled {
 }
 
 impl Scaler {
-    /// `awake_when_never_called`: a function that was never called counts as called when it is first seen.
+    /// Creates the worker. With `awake_when_never_called`, a function counts as called when it is first seen.
     pub fn new(
         table: Arc<Table>,
         cluster: Arc<dyn Cluster>,
@@ -194,12 +188,13 @@ impl Scaler {
             wake,
             authority,
             wall_clock: Box::new(clock::utc),
-            plan: Plan::new(awake_when_never_called),
+            plan: ScalePlan::new(awake_when_never_called),
             attempts: BTreeMap::new(),
             blocked: BTreeMap::new(),
         }
     }
 
+    /// Returns the handle that notifies this scaler of calls.
     pub fn wake_handle(&self) -> WakeHandle {
         self.wake.clone()
     }
@@ -253,10 +248,10 @@ impl Scaler {
                 }
                 function.live.freezing.allow(decision.may_freeze);
                 let next = decision.next.and_then(|after| now.checked_add(after));
-                self.note_block(&function.id, decision, now);
-                let retry = match self.pursue(&function.id, function.replicas_requested, decision, now) {
-                    Step::Wait(until) => until,
-                    Step::Start { failures } => {
+                self.log_blocked(&function.id, decision, now);
+                let retry = match self.next_step(&function.id, function.replicas_requested, decision, now) {
+                    ScaleStep::Wait(until) => until,
+                    ScaleStep::Start { failures } => {
                         self.start(function, decision, failures, scaling);
                         started += 1;
                         None
@@ -297,7 +292,7 @@ impl Scaler {
             }
         }
         for cycle in self.plan.cycles(new_dependencies.iter()) {
-            warn!("dependencies go in a {cycle}");
+            warn!("found a dependency {cycle}");
         }
     }
 
@@ -313,26 +308,26 @@ impl Scaler {
         }
     }
 
-    fn pursue(&mut self, function: &FunctionId, from: u32, decision: &Decision, now: Instant) -> Step {
+    fn next_step(&mut self, function: &FunctionId, from: u32, decision: &Decision, now: Instant) -> ScaleStep {
         let attempt = self.attempts.get(function);
         if decision.replicas == from {
             // A refused request is no longer wanted, so it must not delay the next one.
             if attempt.is_some_and(|attempt| attempt.is_over(now)) {
                 self.attempts.remove(function);
             }
-            return Step::Wait(None);
+            return ScaleStep::Wait(None);
         }
         if !self.authority.allows(from, decision) {
-            return Step::Wait(None);
+            return ScaleStep::Wait(None);
         }
         match attempt.map(|attempt| (&attempt.state, attempt.to)) {
-            Some((AttemptState::Running(..), _)) => Step::Wait(None),
-            Some((AttemptState::Refused(_, until), _)) if now < *until => Step::Wait(Some(*until)),
+            Some((AttemptState::Running(..), _)) => ScaleStep::Wait(None),
+            Some((AttemptState::Refused(_, until), _)) if now < *until => ScaleStep::Wait(Some(*until)),
             Some((AttemptState::Accepted(until), to)) if to == decision.replicas && now < *until => {
-                Step::Wait(Some(*until))
+                ScaleStep::Wait(Some(*until))
             }
-            Some((AttemptState::Refused(failures, _), _)) => Step::Start { failures: *failures },
-            Some((AttemptState::Accepted(_), _)) | None => Step::Start { failures: 0 },
+            Some((AttemptState::Refused(failures, _), _)) => ScaleStep::Start { failures: *failures },
+            Some((AttemptState::Accepted(_), _)) | None => ScaleStep::Start { failures: 0 },
         }
     }
 
@@ -416,7 +411,7 @@ impl Scaler {
     }
 
     /// Logs the beginning of a block, and a dependency that turns out not to exist.
-    fn note_block(&mut self, function: &FunctionId, decision: &Decision, now: Instant) {
+    fn log_blocked(&mut self, function: &FunctionId, decision: &Decision, now: Instant) {
         let Reason::BlockedByDependency(by) = &decision.reason else {
             if !self.blocked.is_empty() {
                 self.blocked.remove(function);

@@ -1,4 +1,4 @@
-//! Which functions may need another decision, and what must be remembered of each between two decisions.
+//! Tracks which functions may need another decision, and the state of each between two decisions.
 //!
 //! A pass decides for functions that changed, were called or reached a deadline, and for everything that these depend
 //! on. All others would get the same decision again.
@@ -13,13 +13,14 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 use slimfaas_runtime::clock::{Instant, Tick};
 use slimfaas_table::cluster::Cluster;
-use slimfaas_table::view::{Function, PodState};
+use slimfaas_table::pod::PodState;
+use slimfaas_table::view::Function;
 
-use crate::decide::{self, Decision, Dependents, Own, Reading, ScheduleAges};
+use crate::decide::{self, Decision, Dependents, ScaleInput, ScheduleAges};
 use crate::demand::Needed;
-use crate::depends::{self, DependencyGraph};
+use crate::depends::{self, DependencyGraph, OwnActivity};
 use crate::forecast::CallForecast;
-use crate::schedule::{self, Outcome};
+use crate::schedule::{self, ScheduleOutcome};
 use crate::tracker::DemandTracker;
 
 /// Timers do not follow the wall clock when it is set, or when a laptop sleeps: a function with a schedule is checked
@@ -34,10 +35,10 @@ pub(crate) struct Moment {
 }
 
 #[derive(Default)]
-pub(crate) struct Plan {
+pub(crate) struct ScalePlan {
     graph: DependencyGraph,
-    functions: Functions,
-    /// To be decided in the next pass.
+    functions: TrackedFunctions,
+    /// Functions to decide for in the next pass.
     due: BTreeSet<FunctionId>,
     deadlines: BTreeSet<(Instant, FunctionId)>,
     /// Functions that a call of any function would wake, by themselves or because of a dependent.
@@ -45,32 +46,35 @@ pub(crate) struct Plan {
 }
 
 #[derive(Default)]
-struct Functions {
-    known: BTreeMap<FunctionId, Memory>,
+struct TrackedFunctions {
+    known: BTreeMap<FunctionId, TrackedFunction>,
     awake_when_never_called: bool,
     /// Time since some function was called or busy, once a decision of this pass has needed it.
     since_any_call: Option<Option<Duration>>,
 }
 
-/// What is remembered of one function.
-struct Memory {
+/// The state of one function between decisions.
+struct TrackedFunction {
     function: Arc<Function>,
     first_seen: Tick,
     /// Some dependent was starting at the last decision.
     held: bool,
-    /// When a dependent was last seen starting, and which. Its start is a use of this function, though not a call.
+    /// The dependent last seen starting, and when. Its start is a use of this function, though not a call.
     last_held: Option<(Tick, FunctionId)>,
     /// The schedule's outcome and since when it holds; computing it takes microseconds.
-    schedule: Option<(DateTime<Utc>, Outcome)>,
+    schedule: Option<(DateTime<Utc>, ScheduleOutcome)>,
     forecast: CallForecast,
-    /// Of a function that scales by demand.
+    /// State of the demand rule, if the function scales by demand.
     demand: Option<Box<DemandTracker>>,
     deadline: Option<Instant>,
 }
 
-impl Plan {
+impl ScalePlan {
     pub(crate) fn new(awake_when_never_called: bool) -> Self {
-        Self { functions: Functions { awake_when_never_called, ..Functions::default() }, ..Self::default() }
+        Self {
+            functions: TrackedFunctions { awake_when_never_called, ..TrackedFunctions::default() },
+            ..Self::default()
+        }
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = &FunctionId> {
@@ -88,10 +92,10 @@ impl Plan {
         let was_ready = former.as_ref().map(|former| is_ready(&former.function));
         let mut memory = match former {
             Some(former) if Arc::ptr_eq(&former.function.spec, &function.spec) => {
-                Memory { function: Arc::clone(function), ..former }
+                TrackedFunction { function: Arc::clone(function), ..former }
             }
-            Some(former) => Memory { function: Arc::clone(function), schedule: None, ..former },
-            None => Memory {
+            Some(former) => TrackedFunction { function: Arc::clone(function), schedule: None, ..former },
+            None => TrackedFunction {
                 function: Arc::clone(function),
                 first_seen: now,
                 held: false,
@@ -109,7 +113,7 @@ impl Plan {
             self.due.extend(self.graph.direct_dependents(id).cloned());
         }
         self.due.insert(id.clone());
-        // What it depended on is no longer asked for.
+        // Its former dependencies may no longer be needed.
         let former: Vec<FunctionId> = self.graph.dependencies(id).into_iter().cloned().collect();
         let changed = self.graph.put(id, &function.spec.depends_on);
         if changed {
@@ -181,7 +185,7 @@ impl Plan {
         let is_ready = |id: &FunctionId| self.functions.known.get(id).is_some_and(|memory| is_ready(&memory.function));
         let blocked_by = self.graph.blocker(id, is_ready, |dependency| cluster.dependency_ready(id, dependency));
         let demand = self.functions.demand(&function, now);
-        let reading = Reading { dependents, blocked_by, demand, ..self.functions.read(&function, now) };
+        let reading = ScaleInput { dependents, blocked_by, demand, ..self.functions.read(&function, now) };
         let mut decision = decide::decide(&reading);
         if !function.spec.depends_on.is_empty() {
             // Its own uses decide what it asks of its dependencies; it may be up for its dependents.
@@ -249,23 +253,23 @@ impl Plan {
     }
 }
 
-impl Functions {
-    /// What a function asks of its dependencies.
-    fn own(&mut self, id: &FunctionId, now: Moment) -> Own {
-        let Some(memory) = self.known.get(id) else { return Own::default() };
+impl TrackedFunctions {
+    /// Returns a function's own activity, which keeps its dependencies awake.
+    fn own(&mut self, id: &FunctionId, now: Moment) -> OwnActivity {
+        let Some(memory) = self.known.get(id) else { return OwnActivity::default() };
         let function = Arc::clone(&memory.function);
         decide::own(&self.read(&function, now))
     }
 
     /// The function by itself, without its dependents and dependencies.
-    fn read<'a>(&mut self, function: &'a Function, now: Moment) -> Reading<'a> {
+    fn read<'a>(&mut self, function: &'a Function, now: Moment) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
         let memory = self.known.get_mut(&function.id);
         let last_call = function.live.last_call();
         let (first_seen, schedule, expected) = memory.map_or((tick, ScheduleAges::default(), None), |memory| {
             (memory.first_seen, memory.schedule(now.utc), memory.forecast.expected(last_call, tick))
         });
-        Reading {
+        ScaleInput {
             spec: &function.spec,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
@@ -295,7 +299,7 @@ impl Functions {
 
     fn since_any_call(&mut self, now: Tick) -> Option<Duration> {
         *self.since_any_call.get_or_insert_with(|| {
-            let last = |memory: &Memory| {
+            let last = |memory: &TrackedFunction| {
                 let live = &memory.function.live;
                 if live.is_busy() { now } else { live.last_call() }
             };
@@ -305,7 +309,7 @@ impl Functions {
     }
 }
 
-impl Memory {
+impl TrackedFunction {
     fn follow_demand(&mut self, now: Tick) {
         if self.function.spec.scales_by_demand().is_some() {
             self.demand.get_or_insert_default().follow(&self.function.pods, now);
@@ -316,7 +320,7 @@ impl Memory {
 
     fn schedule(&mut self, now: DateTime<Utc>) -> ScheduleAges {
         let Some(schedule) = &self.function.spec.schedule else { return ScheduleAges::default() };
-        let holds = |(from, outcome): &(DateTime<Utc>, Outcome)| {
+        let holds = |(from, outcome): &(DateTime<Utc>, ScheduleOutcome)| {
             *from <= now && outcome.next_change.is_none_or(|change| now < change)
         };
         if !self.schedule.as_ref().is_some_and(holds) {
@@ -333,7 +337,7 @@ impl Memory {
     }
 }
 
-/// What is wrong with the dependencies among `functions`; for the status, at any time.
+/// Lists the dependency cycles among `functions`, and their dependencies that do not exist.
 pub fn dependency_problems(functions: &[Arc<Function>], cluster: &dyn Cluster) -> Vec<(FunctionId, Problem)> {
     let mut graph = DependencyGraph::default();
     for function in functions {
@@ -342,8 +346,8 @@ pub fn dependency_problems(functions: &[Arc<Function>], cluster: &dyn Cluster) -
     graph.problems(|function: &FunctionId, dependency: &Dependency| cluster.dependency_ready(function, dependency))
 }
 
-/// What the triggers of a function ask for: its present replicas until they were evaluated. Without replicas, they have no
-/// say unless they may start it: the last result is that of replicas which are gone.
+/// Returns the replicas that a function's triggers ask for; the current ones until they are evaluated. At zero replicas
+/// the last result is stale, and is ignored unless the triggers may scale from zero.
 fn by_triggers(function: &Function) -> Option<u32> {
     let may_start = function.spec.scale.as_ref().is_some_and(|scale| scale.from_zero);
     if function.replicas_requested == 0 && !may_start {
@@ -352,7 +356,7 @@ fn by_triggers(function: &Function) -> Option<u32> {
     function.spec.has_triggers().then(|| function.live.triggers.lock().replicas.unwrap_or(function.replicas_requested))
 }
 
-/// Whether functions that depend on it may start.
+/// Returns whether functions that depend on it may start.
 fn is_ready(function: &Function) -> bool {
     function.replicas_ready() >= decide::replicas_to_be_ready(&function.spec)
 }
@@ -363,7 +367,8 @@ mod tests {
     use slimfaas_model::function::WorkloadKind;
     use slimfaas_model::spec::FunctionSpec;
     use slimfaas_table::cluster::{ClusterFuture, ScaleError, Scaling};
-    use slimfaas_table::view::{Address, Pod};
+    use slimfaas_table::pod::Pod;
+    use slimfaas_table::view::Address;
     use slimfaas_table::{FunctionReport, Table};
 
     use super::*;
@@ -446,11 +451,11 @@ mod tests {
         reports: BTreeMap<usize, FunctionReport>,
         now: Instant,
         generation: u64,
-        incremental: Plan,
-        /// Its latest decision for each function.
+        incremental: ScalePlan,
+        /// The incremental plan's latest decision for each function.
         decided: BTreeMap<FunctionId, u32>,
         /// Decides for every function each time.
-        complete: Plan,
+        complete: ScalePlan,
     }
 
     impl World {
@@ -463,9 +468,9 @@ mod tests {
                 reports: BTreeMap::new(),
                 now,
                 generation: 0,
-                incremental: Plan::default(),
+                incremental: ScalePlan::default(),
                 decided: BTreeMap::new(),
-                complete: Plan::default(),
+                complete: ScalePlan::default(),
             }
         }
 
@@ -484,7 +489,7 @@ mod tests {
             self.table.put(report.clone());
         }
 
-        /// As the proxy and `WakeHandle::note_call` do.
+        /// Records a call as the proxy and `WakeHandle::called` do.
         fn call(&mut self, function: usize, in_flight: impl Fn(u32) -> u32) {
             let Some(function) = self.table.view().function(&id(function)).cloned() else { return };
             let live = &function.live;
@@ -544,7 +549,7 @@ mod tests {
             assert_eq!(self.decided, complete);
         }
 
-        /// True: something was scaled.
+        /// Runs one pass; returns true if something was scaled.
         fn pass(&mut self, now: Moment) -> bool {
             let view = Arc::clone(&self.table.view());
             for id in self.table.changed_since(&mut self.generation).expect("few changes") {

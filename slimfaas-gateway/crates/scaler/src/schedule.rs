@@ -1,4 +1,4 @@
-//! What a schedule says at an instant. Pure: the wall clock is an argument.
+//! Evaluates a schedule at an instant. Pure. The wall-clock time is an argument.
 //!
 //! A wall time of a day becomes the first instant at which the clock of the zone shows it or a later one. So a time
 //! that a spring change skips comes at the first instant after the gap, and a time that an autumn change repeats
@@ -13,7 +13,7 @@ use slimfaas_model::zone;
 
 /// The schedule at one instant; it holds until `next_change`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct ScheduleOutcome {
     /// The latest wake-up that has passed. It counts as a call, so it matters for one inactivity timeout.
     pub last_wake: Option<DateTime<Utc>>,
     /// Replaces the function's own inactivity timeout.
@@ -26,7 +26,7 @@ pub(crate) struct Outcome {
 const DAYS_AROUND: u64 = 2;
 
 /// Reads `schedule` at `now`.
-pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> Outcome {
+pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcome {
     let zone = schedule.zone;
     let days = days_around(now.with_timezone(&zone).date_naive());
     let (last_wake, next_wake) = around(now, schedule.wake_ups.iter().flat_map(|time| instants(zone, &days, *time)));
@@ -35,7 +35,7 @@ pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> Outcome {
         [only] => single_timeout(zone, &days, *only, now),
         several => latest_timeout(zone, &days, several, now),
     };
-    Outcome { last_wake, idle_timeout, next_change: [next_wake, next_timeout].into_iter().flatten().min() }
+    ScheduleOutcome { last_wake, idle_timeout, next_change: [next_wake, next_timeout].into_iter().flatten().min() }
 }
 
 /// A single entry replaces the function's own timeout from its time to the end of its day.
@@ -52,7 +52,7 @@ fn single_timeout(
     (in_force.then_some(entry.timeout), [next_midnight, next_entry].into_iter().flatten().min())
 }
 
-/// Of several entries one is always in force: the latest that has passed, be it yesterday's.
+/// Selects the latest of several entries that has passed, possibly yesterday; one is always in force.
 fn latest_timeout(
     zone: Tz,
     days: &[NaiveDate],
@@ -120,8 +120,11 @@ mod tests {
     #[track_caller]
     fn check_wake(zone: &str, wake_ups: &[&str], now: &str, expected: (&str, &str)) {
         let read = outcome(&schedule(zone, wake_ups, &[]), utc(now));
-        let expected =
-            Outcome { last_wake: Some(utc(expected.0)), idle_timeout: None, next_change: Some(utc(expected.1)) };
+        let expected = ScheduleOutcome {
+            last_wake: Some(utc(expected.0)),
+            idle_timeout: None,
+            next_change: Some(utc(expected.1)),
+        };
         assert_eq!(read, expected, "{zone} {wake_ups:?} at {now}");
     }
 
@@ -130,13 +133,16 @@ mod tests {
     fn check_timeout(zone: &str, timeouts: &[(&str, u64)], now: &str, expected: (Option<u64>, &str)) {
         let read = outcome(&schedule(zone, &[], timeouts), utc(now));
         let idle_timeout = expected.0.map(Duration::from_secs);
-        let expected = Outcome { last_wake: None, idle_timeout, next_change: Some(utc(expected.1)) };
+        let expected = ScheduleOutcome { last_wake: None, idle_timeout, next_change: Some(utc(expected.1)) };
         assert_eq!(read, expected, "{zone} {timeouts:?} at {now}");
     }
 
     #[test]
     fn an_empty_schedule_says_nothing() {
-        assert_eq!(outcome(&schedule("Europe/Paris", &[], &[]), utc("2026-06-01T12:00:00")), Outcome::default());
+        assert_eq!(
+            outcome(&schedule("Europe/Paris", &[], &[]), utc("2026-06-01T12:00:00")),
+            ScheduleOutcome::default()
+        );
     }
 
     #[test]
@@ -208,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_timeouts_the_latest_passed_is_in_force() {
+    fn latest_of_several_timeouts_is_in_force() {
         let day_and_night = &[("07:00", 20), ("21:00", 10)];
         let p = "Europe/Paris";
         check_timeout(p, day_and_night, "2026-06-01T04:59:59", (Some(10), "2026-06-01T05:00:00"));
@@ -242,9 +248,9 @@ mod tests {
     }
 
     /// Steps through the minutes around `now` and notes when the clock on the wall first reaches each time of a day.
-    fn stepped(schedule: &Schedule, now: DateTime<Utc>) -> Outcome {
+    fn stepped(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcome {
         let mut reached: Option<NaiveDateTime> = None;
-        let mut read = Outcome::default();
+        let mut read = ScheduleOutcome::default();
         let midnight = schedule.idle_timeouts.len() == 1;
         let first = now - TimeDelta::days(3);
         for minute in 0..6 * 24 * 60 {

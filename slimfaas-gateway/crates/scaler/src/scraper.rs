@@ -1,5 +1,5 @@
-//! Reads the metrics that the triggers of `SlimFaas/Scale` name, and evaluates them. Only the leader does; its scaler acts
-//! on the result.
+//! Scrapes the metrics that the triggers of `SlimFaas/Scale` name, and evaluates them. Only the leader does; its scaler
+//! acts on the result.
 
 mod fetch;
 mod memory;
@@ -28,24 +28,26 @@ use crate::{Authority, WakeHandle};
 
 const FOREIGN_SOURCE: &str = "only functions in the gateway's own namespace may have sources";
 
-/// Requests for metrics at a time, of all functions.
-const AT_ONCE: usize = 8;
+/// Maximum number of concurrent scrapes, over all functions.
+const CONCURRENCY_MAX: usize = 8;
 
-/// Follows the triggers of all functions; `run` it once.
+/// The worker that scrapes and evaluates the triggers of all functions.
 pub struct Scraper {
     table: Arc<Table>,
     authority: Authority,
     wake: WakeHandle,
-    /// The gateway's own namespace. Others may belong to people who must not make it call what they cannot reach.
+    /// The gateway's own namespace. Other namespaces are untrusted: their targets are restricted to prevent SSRF.
     namespace: Arc<str>,
-    /// For functions whose annotation names no interval.
+    /// Scrape interval of functions whose annotation names none.
     interval: Duration,
-    /// Made for the first trigger: it reads the machine's certificates.
+    /// The HTTP client; created lazily because it loads the system's CA certificates.
     client: LazyLock<MetricsClient>,
     requests: Semaphore,
 }
 
 impl Scraper {
+    /// Creates the worker. Only functions in `namespace` may have external sources; `interval` is the default scrape
+    /// interval.
     pub fn new(
         table: Arc<Table>,
         authority: Authority,
@@ -53,7 +55,7 @@ impl Scraper {
         namespace: Arc<str>,
         interval: Duration,
     ) -> Self {
-        let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(AT_ONCE));
+        let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(CONCURRENCY_MAX));
         Self { table, authority, wake, namespace, interval, client, requests }
     }
 
@@ -157,7 +159,7 @@ impl Scraper {
             (!metrics.is_empty()).then_some((source, pod, url, metrics))
         });
         let requests = wanted.map(|(source, pod, url, metrics)| async move {
-            let _turn = self.requests.acquire().await;
+            let _permit = self.requests.acquire().await;
             let values = self.client.fetch(url, &metrics).await;
             (source, pod, Tick::of(clock::now()), values)
         });
@@ -171,7 +173,7 @@ impl Scraper {
     }
 }
 
-/// Where a pod serves its metrics; `None`: it serves none.
+/// Returns the URL of a pod's metrics; `None`: it serves none.
 fn pod_url(address: &Address, metrics: &PodMetrics) -> Option<Uri> {
     if !metrics.is_on {
         return None;

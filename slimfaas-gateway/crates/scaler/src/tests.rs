@@ -7,31 +7,32 @@ use slimfaas_model::schedule::Schedule;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_table::FunctionReport;
 use slimfaas_table::cluster::ClusterFuture;
-use slimfaas_table::view::{Address, Function, Pod, PodState};
+use slimfaas_table::pod::{Pod, PodState};
+use slimfaas_table::view::{Address, Function};
 
 use super::*;
 
-/// Takes note of what is asked of it; pods start only when a test says so.
+/// A cluster that records scale requests; pods start only when a test says so.
 struct MemoryCluster {
     table: Arc<Table>,
     began: Instant,
-    /// Each asked scaling: milliseconds since the start, function, replicas.
+    /// Scale requests so far: milliseconds since the start, function, replicas.
     asked: Mutex<Vec<(u64, String, u32)>>,
-    /// Refuses as many scalings as this.
+    /// Number of scale requests still to refuse.
     refusals: AtomicU32,
-    /// What scaling a function called `name` does instead of answering at once.
-    odd: Option<(&'static str, Odd)>,
-    /// Others than functions that exist, and whether they are ready.
+    /// The fault to inject when the named function is scaled.
+    fault: Option<(&'static str, ScaleFault)>,
+    /// Readiness of the dependencies that are not functions.
     others: Mutex<BTreeMap<String, bool>>,
 }
 
 #[derive(Clone, Copy)]
-enum Odd {
+enum ScaleFault {
     Unsupported,
     Panics,
     /// Accepts after this time.
     Slow(Duration),
-    /// Accepts, and nothing comes of it.
+    /// Accepts the request without applying it.
     Ignores,
 }
 
@@ -41,11 +42,13 @@ impl Cluster for MemoryCluster {
         let at = u64::try_from(clock::now().duration_since(self.began).as_millis()).expect("a short test");
         self.asked.lock().push((at, function.name.to_string(), replicas));
         Box::pin(async move {
-            match self.odd {
-                Some((name, Odd::Unsupported)) if name == &*function.name => return Err(ScaleError::Unsupported),
-                Some((name, Odd::Panics)) if name == &*function.name => panic!("as asked"),
-                Some((name, Odd::Slow(time))) if name == &*function.name => tokio::time::sleep(time).await,
-                Some((name, Odd::Ignores)) if name == &*function.name => return Ok(()),
+            match self.fault {
+                Some((name, ScaleFault::Unsupported)) if name == &*function.name => {
+                    return Err(ScaleError::Unsupported);
+                }
+                Some((name, ScaleFault::Panics)) if name == &*function.name => panic!("as asked"),
+                Some((name, ScaleFault::Slow(time))) if name == &*function.name => tokio::time::sleep(time).await,
+                Some((name, ScaleFault::Ignores)) if name == &*function.name => return Ok(()),
                 _ => {}
             }
             let refuse = |left: u32| left.checked_sub(1);
@@ -97,7 +100,7 @@ impl MemoryCluster {
         self.function(name).replicas_requested
     }
 
-    /// Scalings since the last look.
+    /// Takes the scale requests since the last call.
     fn asked(&self) -> Vec<(u64, String, u32)> {
         std::mem::take(&mut self.asked.lock())
     }
@@ -130,7 +133,7 @@ impl ScaleObserver for Counts {
     }
 }
 
-/// A scaler at work; dropping it ends it.
+/// A running scaler, which stops when dropped.
 struct Running {
     cluster: Arc<MemoryCluster>,
     counts: Arc<Counts>,
@@ -151,10 +154,10 @@ fn spec(depends_on: &str) -> FunctionSpec {
 }
 
 fn start(functions: &[(&str, FunctionSpec)]) -> Running {
-    start_odd(functions, None)
+    start_with_fault(functions, None)
 }
 
-fn start_odd(functions: &[(&str, FunctionSpec)], odd: Option<(&'static str, Odd)>) -> Running {
+fn start_with_fault(functions: &[(&str, FunctionSpec)], fault: Option<(&'static str, ScaleFault)>) -> Running {
     let table = Table::new("default");
     let began = clock::now();
     let cluster = Arc::new(MemoryCluster {
@@ -162,7 +165,7 @@ fn start_odd(functions: &[(&str, FunctionSpec)], odd: Option<(&'static str, Odd)
         began,
         asked: Mutex::default(),
         refusals: AtomicU32::new(0),
-        odd,
+        fault,
         others: Mutex::default(),
     });
     for (name, spec) in functions {
@@ -190,9 +193,9 @@ fn start_odd(functions: &[(&str, FunctionSpec)], odd: Option<(&'static str, Odd)
 }
 
 impl Running {
-    /// One call's begin, as the proxy notes it, waking the scaler only if it asked for that.
+    /// Records the start of a call as the proxy does, waking the scaler only if it asked for that.
     fn call(&self, name: &str) {
-        self.wake.note_call(&self.cluster.function(name), Tick::of(clock::now()));
+        self.wake.called(&self.cluster.function(name), Tick::of(clock::now()));
     }
 
     fn passes(&self) -> usize {
@@ -205,7 +208,7 @@ impl Running {
     }
 }
 
-/// To `millis` after the start.
+/// Sleeps until `millis` after the start.
 async fn at(running: &Running, millis: u64) {
     tokio::time::sleep_until(running.cluster.began + Duration::from_millis(millis)).await;
 }
@@ -217,7 +220,7 @@ async fn fifty_calls_at_once_scale_once() {
     let function = running.cluster.function("a");
     for _call in 0..50 {
         function.live.waiting.fetch_add(1, Ordering::Relaxed);
-        running.wake.note_call_and_wake(&function, Tick::of(clock::now()));
+        running.wake.wake(&function, Tick::of(clock::now()));
         task::yield_now().await;
     }
     at(&running, 200).await;
@@ -226,7 +229,7 @@ async fn fifty_calls_at_once_scale_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_goes_down_at_the_very_deadline() {
+async fn scales_down_exactly_at_the_deadline() {
     let running = start(&[("a", FunctionSpec { replicas_at_start: 2, ..spec("") })]);
     at(&running, 1_000).await;
     running.call("a");
@@ -246,7 +249,7 @@ async fn it_goes_down_at_the_very_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_never_goes_down_under_a_long_request() {
+async fn never_scales_down_during_a_long_request() {
     let running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
     running.call("a");
@@ -326,7 +329,7 @@ async fn a_dependency_slower_than_its_timeout_is_not_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_to_what_is_up_wakes_what_it_needs() {
+async fn call_to_a_running_function_wakes_its_dependencies() {
     let soon_idle = FunctionSpec { idle_timeout: Duration::from_secs(5), ..spec("") };
     let any = FunctionSpec { wakes_with_any: true, ..soon_idle.clone() };
     let running = start(&[("a", spec("b")), ("any", any), ("b", soon_idle)]);
@@ -358,7 +361,7 @@ async fn functions_in_a_cycle_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_function_is_asked_until_it_is_ready() {
+async fn polls_other_workloads_until_they_are_ready() {
     let running = start(&[("a", spec("mysql"))]);
     running.cluster.others.lock().insert("mysql".to_owned(), false);
     at(&running, 1_000).await;
@@ -389,7 +392,7 @@ async fn a_dependency_that_does_not_exist_blocks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_retried_ever_more_slowly() {
+async fn retries_refusals_with_backoff() {
     let running = start(&[("a", spec("")), ("b", spec(""))]);
     running.cluster.refusals.store(7, Ordering::SeqCst);
     let live = Arc::clone(&running.cluster.function("a").live);
@@ -417,8 +420,8 @@ async fn a_refusal_that_no_longer_matters_delays_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_or_failed_scaling_does_not_delay_other_functions() {
-    for odd in [Odd::Slow(Duration::from_secs(40)), Odd::Panics] {
-        let running = start_odd(&[("a", spec("")), ("b", spec(""))], Some(("a", odd)));
+    for fault in [ScaleFault::Slow(Duration::from_secs(40)), ScaleFault::Panics] {
+        let running = start_with_fault(&[("a", spec("")), ("b", spec(""))], Some(("a", fault)));
         at(&running, 1_000).await;
         running.call("a");
         at(&running, 1_100).await;
@@ -426,9 +429,9 @@ async fn slow_or_failed_scaling_does_not_delay_other_functions() {
         at(&running, 1_500).await;
         running.cluster.check_asked(&[(1_000, "a", 1), (1_100, "b", 1)]);
         at(&running, 2_500).await;
-        match odd {
+        match fault {
             // One at a time for each function.
-            Odd::Slow(_) => running.cluster.check_asked(&[]),
+            ScaleFault::Slow(_) => running.cluster.check_asked(&[]),
             _ => running.cluster.check_asked(&[(2_000, "a", 1)]),
         }
     }
@@ -436,7 +439,7 @@ async fn slow_or_failed_scaling_does_not_delay_other_functions() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_ignores_what_it_accepts_is_asked_once_a_second() {
-    let running = start_odd(&[("a", spec(""))], Some(("a", Odd::Ignores)));
+    let running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Ignores)));
     running.call("a");
     at(&running, 3_500).await;
     running.cluster.check_asked(&[0, 1, 2, 3].map(|secs| (secs * 1_000, "a", 1)));
@@ -444,7 +447,7 @@ async fn a_cluster_that_ignores_what_it_accepts_is_asked_once_a_second() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_cannot_scale_is_left_alone() {
-    let mut running = start_odd(&[("a", spec(""))], Some(("a", Odd::Unsupported)));
+    let mut running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Unsupported)));
     running.call("a");
     at(&running, 100_000).await;
     running.call("a");
@@ -467,7 +470,7 @@ async fn a_schedule_wakes_at_its_time() {
     running.cluster.put("a", 1, 1);
     at(&running, 200_000).await;
     running.cluster.check_asked(&[(60_500, "a", 1), (120_000, "a", 0), (121_000, "b", 0)]);
-    // A day's wait costs a look every quarter of an hour, to notice a wall clock that was set.
+    // A schedule is rechecked every quarter of an hour, to notice a wall clock that was set.
     let passes = running.passes();
     at(&running, 3_800_000).await;
     assert_eq!(running.passes() - passes, 4);

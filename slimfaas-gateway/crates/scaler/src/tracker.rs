@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use slimfaas_model::stats::Work;
 use slimfaas_runtime::clock::Tick;
-use slimfaas_table::view::{Function, Pod, PodState};
+use slimfaas_table::pod::{Pod, PodState};
+use slimfaas_table::view::Function;
 
 use crate::demand::{Demand, DemandMemory, Needed, needed};
 
-/// Replicas whose start-up times are remembered.
+/// Number of recent start-up times that are kept.
 const STARTS: usize = 20;
 
-/// Every gateway has one for each function that scales by demand.
+/// The demand rule's inputs and state; every gateway has one for each function that scales by demand.
 #[derive(Default)]
 pub(crate) struct DemandTracker {
     memory: DemandMemory,
-    /// What the function had done when the tracker was created.
+    /// The function's total work when the tracker was created.
     before: Option<Work>,
     start_ups: StartUps,
 }
@@ -36,10 +37,10 @@ impl DemandTracker {
         let work = sum.since(*self.before.get_or_insert(sum));
         let in_flight = live.in_flight();
         let waiting = live.waiting().saturating_add(live.queue.ready.load(Ordering::Relaxed));
-        let limits = function.spec.parallel;
+        let limits = function.spec.concurrency;
         let demand = Demand {
             at: Duration::from_millis(now.0),
-            came: work.ended + u64::from(in_flight) + u64::from(waiting),
+            arrived: work.ended + u64::from(in_flight) + u64::from(waiting),
             ended: work.ended,
             busy: Duration::from_millis(work.busy_millis),
             in_flight,
@@ -48,7 +49,7 @@ impl DemandTracker {
             replicas_ready: function.replicas_ready(),
             start_up: self.start_ups.usual(),
             slots_per_replica: limits.per_pod,
-            slots_in_all: limits.per_function,
+            slots_per_function: limits.per_function,
             replicas_min,
             replicas_max,
             has_peers: remote != Work::default(),
@@ -57,7 +58,7 @@ impl DemandTracker {
     }
 }
 
-/// How long replicas take to start, without the time that they wait for a node.
+/// Start-up times of replicas, without the time that they wait for a node.
 #[derive(Default)]
 struct StartUps {
     /// Replicas that are not ready, and since when they start.
@@ -84,7 +85,7 @@ impl StartUps {
         self.last.drain(..self.last.len().saturating_sub(STARTS));
     }
 
-    /// The median.
+    /// Returns the median start-up time.
     fn usual(&self) -> Option<Duration> {
         let mut sorted: Vec<Duration> = self.last.iter().copied().collect();
         sorted.sort_unstable();

@@ -1,8 +1,8 @@
-//! What durable storing costs on this machine, beside what its disk takes for one sync in the same run.
+//! Measures the throughput and latency of durable writes, next to the sync latency of the disk in the same run.
 //!
-//! `cargo bench --bench store`, or `-- million` for a queue of a million elements. All nodes are in this process, each
-//! with its own file, on a network that costs nothing: what remains is disk, Raft and the state machine. Files lie in
-//! the directory that TMPDIR names; a memory file system would make every figure a lie.
+//! Run `cargo bench --bench store`, with `-- million` for a queue of a million requests. All nodes run in this process,
+//! each with its own files, on an in-memory network, so only the disk, Raft and the state machine are measured. Files
+//! are created in `TMPDIR`, which must not be a memory file system.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -18,10 +18,10 @@ use hdrhistogram::Histogram;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
-use slimfaas_model::request::{QueuedBody, StoredHead};
+use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_runtime::clock;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply};
-use slimfaas_store::state::queue::element::{AttemptEnd, Policy, RequestLocation};
+use slimfaas_store::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
 use slimfaas_store::{DiskWriter, Effect, Effects, LOG_BYTES, Store, StoreOptions};
 use tokio::sync::watch;
@@ -94,7 +94,7 @@ async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
 }
 
 fn enqueue(id: u64) -> Command {
-    let head = StoredHead::new("POST", "/orders?customer=17", &[("content-type", b"application/json")]);
+    let head = PayloadHead::new("POST", "/orders?customer=17", &[("content-type", b"application/json")]);
     let body = QueuedBody::Inline(Bytes::from(vec![b'x'; BODY_BYTES]));
     let policy =
         Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 4000, 8000], retry_statuses: vec![500, 502, 503] };
@@ -103,7 +103,7 @@ fn enqueue(id: u64) -> Command {
         function: FunctionId::new("default", "fibonacci"),
         policy,
         request: head.with_body(&body),
-        place: RequestLocation::default(),
+        position: LogPosition::default(),
         body_file: None,
     })
 }
@@ -140,7 +140,7 @@ fn record(times: &mut Histogram<u64>, began: clock::Instant) {
     times.record(u64::try_from(micros).unwrap_or(u64::MAX)).expect("the histogram grows by itself");
 }
 
-/// Callers that each propose again as soon as they have their reply, spread over the nodes.
+/// Runs closed-loop callers, spread over the nodes. Returns proposals per second and latencies in microseconds.
 async fn load(
     stores: &[Store],
     callers: usize,
@@ -192,7 +192,7 @@ async fn table(dir: &Path) -> Result<()> {
         let dir = dir.join(format!("of-{nodes}"));
         let cluster = cluster(&dir, nodes).await?;
         let limits =
-            slimfaas_store::state::queue::command::QueueQuota { function_elements: u64::MAX, ..Default::default() };
+            slimfaas_store::state::queue::command::QueueQuota { function_requests: u64::MAX, ..Default::default() };
         cluster.stores[0].propose(Command::Limits(limits), TIMEOUT).await?;
         let next = Arc::new(AtomicU64::new(0));
         let chosen = |callers: &usize| number(3).is_none_or(|only| only == *callers as u64);
@@ -227,7 +227,7 @@ fn resident() -> Result<u64> {
     Ok(line.split_whitespace().nth(1).ok_or("no number")?.parse::<u64>()? / 1024)
 }
 
-/// CPU time of this process so far.
+/// CPU time of this process so far, in seconds.
 fn cpu_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let fields = stat.rsplit(')').next().ok_or("no fields")?.split_whitespace();
@@ -241,10 +241,10 @@ async fn million(dir: &Path) -> Result<()> {
     let mut cluster = cluster(&dir.join("million"), 1).await?;
     let store = cluster.stores[0].clone();
     let limits =
-        slimfaas_store::state::queue::command::QueueQuota { function_elements: u64::MAX, ..Default::default() };
+        slimfaas_store::state::queue::command::QueueQuota { function_requests: u64::MAX, ..Default::default() };
     store.propose(Command::Limits(limits), TIMEOUT).await?;
     let next = Arc::new(AtomicU64::new(0));
-    writeln!(out, "| elements | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|")?;
+    writeln!(out, "| requests | per second | p50 ms | p99 ms | max ms |\n|---|---|---|---|---|")?;
     let (rate, times) = load(&cluster.stores, 1, Duration::from_secs(3), &next).await?;
     line(&mut out, "one caller at the start", Some(rate), &times)?;
     let mut written = 0;
@@ -270,10 +270,10 @@ async fn million(dir: &Path) -> Result<()> {
     let mut done = 0;
     while done < total {
         let Some(Effect::Deliver(delivery)) = effects.recv().await else { return Err("no delivery".into()) };
-        let (element, attempt) = (delivery.assignment.element, delivery.assignment.attempt);
+        let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
         let store = store.clone();
         tasks.spawn(async move {
-            store.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(200) }, TIMEOUT).await
+            store.propose(Command::Complete { id, attempt, end: AttemptEnd::Status(200) }, TIMEOUT).await
         });
         while tasks.try_join_next().is_some() {}
         done += 1;

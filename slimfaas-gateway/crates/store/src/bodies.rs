@@ -1,20 +1,20 @@
-//! Large bodies of asynchronous calls: files beside the log, on every node, named after their element.
+//! Large bodies of queued requests: files beside the log, on every node, named after the request's id.
 //!
 //! **Storing** (`upload`). The node that receives a call writes the body to its own disk and, part by part, to its
-//! peers. Once a majority of the voters has all of it on their disks, the element is proposed to the log, with the
-//! body's digest; then the client gets 202. So the loss of any minority of nodes leaves a node with both the element
+//! peers. Once a majority of the voters has all of it on their disks, the request is proposed to the log, with the
+//! body's digest; then the client gets 202. So the loss of any minority of nodes leaves a node with both the request
 //! and its body. Voters are determined at the end of the upload, and copies are counted by disk.
 //!
 //! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A missing or corrupt file
 //! is first fetched from a peer.
 //!
-//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the bodies that it
-//! lacks, and removes files without an element that are older than a quarter of an hour: a body is older than its
-//! element. Before that it waits until its state includes everything that the cluster acknowledged.
+//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the
+//! bodies that it lacks, and removes files without a request that are older than a quarter of an hour: a body is older
+//! than its request. Before that it waits until its state includes everything that the cluster acknowledged.
 //!
-//! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether the element was
-//! stored, the body is left to the sweep. Incomplete files never have an element's name, and are removed at the next
-//! start. A full or failing disk only stops uploads.
+//! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether the request was
+//! stored, the body is left to the sweep. Incomplete files have a suffix, and are removed at the next start. A full or
+//! failing disk only stops uploads.
 
 mod dir;
 mod fetch;
@@ -46,27 +46,29 @@ use self::serve::{BodyReads, BodyWrites, IncomingBody};
 pub use self::upload::{StoredBody, Upload, UploadError};
 use crate::Store;
 
-/// Uploads in progress on one node. Each takes about a megabyte of memory.
+/// Maximum number of concurrent uploads on one node. Each takes about a megabyte of memory.
 const UPLOADS_MAX: usize = 64;
 
-/// For uploads to answer their clients when the process stops.
+/// Maximum wait at shutdown for uploads to answer their clients.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Options of [`Bodies::open`].
 pub struct BodiesOptions {
-    /// As the peers list this node.
+    /// Name of this node in the list of peers.
     pub name: Arc<str>,
-    /// Of this process alone; created if it does not exist.
+    /// Directory of the body files, exclusive to this process. It is created if it does not exist.
     pub dir: PathBuf,
     /// Bytes of the disk that bodies leave free.
     pub reserve: u64,
+    /// Store whose queued requests own the bodies.
     pub store: Store,
-    /// `None`: there are no peers.
+    /// RPC client for the peers; `None` if there are no peers.
     pub client: Option<PeerClient>,
-    /// May include this node.
+    /// Current list of peers, which may include this node.
     pub peers: watch::Receiver<Arc<[Peer]>>,
 }
 
-/// The handle. Cheap to clone.
+/// Handle to the body files of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Bodies(Arc<BodiesShared>);
 
@@ -84,17 +86,17 @@ struct BodiesShared {
     client: Option<PeerClient>,
     peers: watch::Receiver<Arc<[Peer]>>,
     permits: Arc<Semaphore>,
-    /// Bounded by `permits`.
+    /// New uploads for the worker; `permits` bounds their number.
     uploads: mpsc::UnboundedSender<upload::UploadTask>,
-    /// Bounded by the number of files.
+    /// Bodies for the worker to remove; the number of files bounds the channel.
     releases: mpsc::UnboundedSender<RequestId>,
     /// Bodies that peers are sending.
     incoming: Mutex<BTreeMap<RequestId, Arc<IncomingBody>>>,
     /// Bodies that this node is fetching, each once.
     fetching: Mutex<BTreeSet<RequestId>>,
-    /// Notified when a body has arrived, or has failed to.
+    /// Signals that the transfer of a body has completed or failed.
     settled: Notify,
-    /// Notified when there may be bodies to fetch.
+    /// Signals that there may be bodies to fetch.
     incomplete: Notify,
     /// Free bytes of the disk for bodies, as last measured.
     room: AtomicU64,
@@ -111,6 +113,10 @@ impl Bodies {
 
 impl Bodies {
     /// Opens the directory, and removes a former process's incomplete files. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created, read or cleaned up.
     pub fn open(options: BodiesOptions) -> io::Result<(Self, BodiesWorker)> {
         let dir = Arc::new(Directory::open(options.dir, options.reserve)?);
         let room = AtomicU64::new(dir.room()?);
@@ -135,32 +141,40 @@ impl Bodies {
         Ok((Self(Arc::clone(&shared)), BodiesWorker { shared, uploads: uploads_out, releases: releases_out }))
     }
 
-    /// To be registered for [`slimfaas_peer::CallKind::BodyWrite`].
+    /// Returns the service for [`slimfaas_peer::CallKind::BodyWrite`].
     pub fn writes(&self) -> Arc<dyn PeerService> {
         Arc::new(BodyWrites(Arc::clone(&self.0)))
     }
 
-    /// To be registered for [`slimfaas_peer::CallKind::BodyRead`].
+    /// Returns the service for [`slimfaas_peer::CallKind::BodyRead`].
     pub fn reads(&self) -> Arc<dyn PeerService> {
         Arc::new(BodyReads(Arc::clone(&self.0)))
     }
 
-    /// Whether the disk had room for this many bytes when last measured.
+    /// Returns whether the disk had room for this many bytes when last measured.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.0.room.load(Ordering::Relaxed) > bytes
     }
 
-    /// Begins to store the body of a new element. `declared`: its length, if the client has sent one.
+    /// Begins to store the body of a new request. `declared` is its length in bytes, if the client has sent one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no upload permit becomes free, too few voters are listed, or the disk is full or failing.
     pub async fn upload(&self, id: RequestId, declared: Option<u64>) -> Result<Upload, UploadError> {
         upload::begin(&self.0, id, declared).await
     }
 
-    /// The verified body of an element, fetched from a peer if necessary.
+    /// Opens the verified body of a queued request, fetching it from a peer if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if neither this node nor a reachable peer has an intact copy, or if the disk is full or failing.
     pub async fn open_file(&self, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
         fetch::open(&self.0, id, file).await
     }
 
-    /// Removes the body of an element that is done.
+    /// Removes the body of a request that is done.
     pub fn release(&self, id: RequestId) {
         // After the worker has stopped, the next process's sweep removes it.
         let _stopped = self.0.releases.send(id).is_err();
@@ -178,6 +192,7 @@ impl Bodies {
         }
     }
 
+    /// Returns the current counters for metrics.
     pub fn state(&self) -> BodyState {
         let (files, bytes) = self.0.dir.totals();
         self.0.stats.state(files, bytes)
@@ -247,7 +262,7 @@ impl BodiesShared {
             dir.remove(id)
         });
         if let Err(error) = removed.await {
-            tracing::warn!(element = %id, %error, "failed to remove a request body; will retry");
+            tracing::warn!(request = %id, %error, "failed to remove a request body; will retry");
         }
     }
 }
@@ -256,7 +271,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
-/// Why an upload did not become a queued request.
+/// Reason why an upload did not become a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UploadFailure {
     /// The client closed the connection, or the request was rejected.
@@ -265,7 +280,7 @@ enum UploadFailure {
     Busy,
     /// The disk of this node, or of too many peers, is nearly full.
     Full,
-    /// No majority stored the body, or the log did not store the element.
+    /// No majority stored the body, or the log did not store the request.
     NotStored,
     /// This node's disk failed.
     Failed,
@@ -285,10 +300,10 @@ impl UploadFailure {
 struct BodyStats {
     stored: AtomicU64,
     failures: [AtomicU64; UploadFailure::ALL.len()],
-    /// Fetched from a peer.
+    /// Bodies fetched from a peer.
     repaired: AtomicU64,
     corrupt: AtomicU64,
-    /// Removed because no element named them.
+    /// Files removed because no queued request referred to them.
     swept: AtomicU64,
     /// Bodies that this node lacks, as of the last comparison.
     missing: AtomicU64,

@@ -1,9 +1,15 @@
 //! The replicated store: commands are proposed to a Raft log and applied in the same order on every gateway.
 //!
 //! [`Store::open`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
-//! polled; and the effects of applied commands on this process. This file has the types and the reads, `raft.rs`
-//! everything that needs Raft. `docs/internals/store.md` says in which order to read the directory.
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//! polled; and the effects of applied commands on this process.
+//!
+//! Reading order (`docs/internals/store.md` has the details):
+//!
+//! 1. This file: options, effects, errors and reads.
+//! 2. [`state`]: the deterministic state machines of the queue, jobs and API documents.
+//! 3. `raft`: replication, the write-ahead log and the database. It reaches peers through [`transport`].
+//! 4. [`bodies`]: request bodies that are too large for the log.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod bodies;
 pub mod private;
@@ -20,111 +26,137 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_model::request::BodyFile;
 use tokio::sync::{mpsc, watch};
 
-pub use self::raft::{DiskPace, DiskWriter, Entropy, StorageBackend, StoreBackend, StoreCounters, StoreWorker};
+pub use self::raft::{DiskLatency, DiskWriter, Entropy, StorageBackend, StoreBackend, StoreCounters, StoreWorker};
 use self::transport::Transport;
 use crate::state::documents::{self, DocumentTotals};
 use crate::state::jobs::plan as jobs_plan;
 pub use crate::state::jobs::plan::JobsView;
 use crate::state::queue::command::Assignment;
-use crate::state::queue::element::{QueuedRequest, RequestPhase};
 use crate::state::queue::plan;
+use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
 
+/// Options of [`Store::open`].
 pub struct StoreOptions {
-    /// The same after a restart, and unique among the peers.
+    /// Name of this node: stable across restarts, and unique among the peers.
     pub name: Arc<str>,
-    /// An existing directory of this process alone.
+    /// Directory of the store's files. It must exist, and be exclusive to this process.
     pub dir: PathBuf,
     /// Replaces the files, for tests and simulations.
     pub backend: Option<StoreBackend>,
+    /// Execution context of disk writes.
     pub writer: DiskWriter,
+    /// Carries calls to the peers.
     pub transport: Arc<dyn Transport>,
-    /// May include this node. Empty: this node is alone.
+    /// Current list of peers, which may include this node. An empty list means that this node is alone.
     pub peers: watch::Receiver<Arc<[Peer]>>,
-    /// Excluded nodes lose their vote, and leave the cluster when they stop.
+    /// Nodes that should exist. Excluded nodes lose their vote, and leave the cluster when they stop.
     pub desired: watch::Receiver<DesiredNodes>,
-    /// How long a node without a log waits for an empty list of peers to fill before it bootstraps a cluster. Zero for
-    /// a single node.
+    /// Maximum wait for an empty list of peers to fill before a node without a log bootstraps a cluster. Zero for a
+    /// single node.
     pub bootstrap_after: Duration,
-    /// Log that is kept for peers that are behind; [`LOG_BYTES`] except in tests.
+    /// Bytes of log retained for lagging peers; [`LOG_BYTES`] except in tests.
     pub log_bytes: u64,
 }
 
-/// Two minutes at a thousand requests of 1 KiB per second. Requests that are still queued when their log entry is
-/// purged are written a second time, to the state.
+/// Default log retention in bytes: two minutes at a thousand requests of 1 KiB per second. Requests that are still
+/// queued when their log entry is purged are written a second time, to the state.
 pub const LOG_BYTES: u64 = 128 << 20;
 
-/// An encoded request with its body. Larger bodies are files: a log entry delays all later ones, and a row of the state
-/// must fit a snapshot chunk, which the peer port limits to 1 MiB.
+/// Maximum size of an encoded request with its body. Larger bodies are files: a log entry delays all later ones, and a
+/// row of the state must fit a snapshot chunk, which the peer port limits to 1 MiB.
 pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
-/// The handle: proposes, reads, and serves peers.
+/// Handle to the store: proposes commands, reads the state, and serves peers.
 #[derive(Clone)]
 pub struct Store {
     node: Arc<raft::StoreNode>,
-    /// Names of peers that run and cannot be reached.
+    /// Names of peers that are running but unreachable.
     unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
 }
 
-/// In the order of the log, each once. A restarted process gets none of its predecessor's. Unbounded, as there are
-/// never more than running elements and body files.
+/// Receives each effect once, in log order. A restarted process gets none of its predecessor's. The channel is
+/// unbounded, as there are never more effects than running requests and body files.
 pub type Effects = mpsc::UnboundedReceiver<Effect>;
 
-/// What an applied command requires of this process.
+/// An action that an applied command requires of this process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Call the function, then complete the attempt.
     Deliver(AssignedRequest),
     /// The attempt was given up; its result will be ignored.
-    Revoke { element: RequestId, attempt: u32 },
+    Revoke {
+        /// Id of the queued request.
+        id: RequestId,
+        /// Sequence number of the attempt, from its assignment.
+        attempt: u32,
+    },
     /// Revokes every delivery so far: the cluster had declared this process dead.
     RevokeAll,
     /// The body's file is no longer needed.
-    ReleaseBody { element: RequestId, file: BodyFile },
+    ReleaseBody {
+        /// Id of the queued request.
+        id: RequestId,
+        /// Length and digest of the body.
+        file: BodyFile,
+    },
 }
 
+/// A queued request that this process must deliver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignedRequest {
+    /// The attempt to make.
     pub assignment: Assignment,
-    /// An encoded `queue::request::StoredRequest`.
+    /// An encoded [`slimfaas_model::request::RequestPayload`].
     pub request: Bytes,
 }
 
-/// This node's place in the cluster.
+/// This node's Raft role and progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
+    /// True if this node is the leader.
     pub leads: bool,
     /// The leader's name, if known.
     pub leader: Option<Arc<str>>,
+    /// Current Raft term.
     pub term: u64,
+    /// Index of the last entry in this node's log.
     pub last_log: u64,
+    /// Index of the last entry that this node has applied.
     pub last_applied: u64,
+    /// Number of voters in the membership that this node knows.
     pub voters: usize,
-    /// Whether this node is a voter. After the loss of its disk it is none until it has caught up.
+    /// True if this node is a voter. A node that has lost its disk does not vote until it has caught up.
     pub votes: bool,
 }
 
-/// Why a proposal has no reply. Nothing was stored, except perhaps with `Unknown`.
+/// Failure of a store operation. A failed proposal stored nothing, except possibly with [`StoreError::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
+    /// The proposal queue stayed full until the timeout.
     #[error("too many pending proposals: the disk or the peers are slow")]
     Busy,
-    #[error("no leader accepted the proposal in time: check whether most gateway nodes are up")]
+    /// No leader accepted the operation before the timeout.
+    #[error("no leader accepted the proposal in time: check whether most gateways are up")]
     NotAccepted,
-    /// It may have been stored, or be stored later. Proposing the same element again is safe while it exists.
+    /// The command may have been stored, or be stored later. Proposing the same request again is safe while it exists.
     #[error("the proposal was not answered: it may or may not be stored")]
     Unknown,
+    /// The store has shut down or failed; see [`Store::failure`].
     #[error("the store has failed: restart the node, and see its log for the reason")]
     Stopped,
-    #[error("another gateway runs and cannot be reached: see the log of this one for what to check")]
+    /// An unreachable peer is not a voter, and may have a separate store (split brain).
+    #[error("a running peer is unreachable: see this gateway's log for what to check")]
     Divided,
-    #[error("the request is too large for the log: its body belongs into a file")]
+    /// The encoded request exceeds 256 KiB.
+    #[error("the request is too large for the log: its body belongs in a file")]
     TooLarge,
+    /// The files could not be opened, or Raft could not start, for the given reason.
     #[error("cannot open the store: {0}")]
     Unopened(String),
     /// Files are corrupt or missing, and there is no peer to restore them from.
@@ -132,49 +164,72 @@ pub enum StoreError {
     Corrupt(String),
 }
 
-/// An element with its id and function.
+/// The state of a queued request, with its id and function.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredElement {
+pub struct RequestRecord {
+    /// Id of the request.
     pub id: RequestId,
+    /// Function to which the request is addressed.
     pub function: FunctionId,
-    pub element: QueuedRequest,
+    /// Phase and attempts of the request.
+    pub queued: QueuedRequest,
 }
 
 /// Reads of the state as this node has applied it.
 impl Store {
-    /// When the oldest element that waits for a slot of the function was stored, in milliseconds of the log's time.
+    /// Returns when the function's oldest request that waits for a slot was stored, in milliseconds of log time.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn oldest_ready_ms(&self, function: &FunctionId) -> Result<Option<u64>, StoreError> {
         let Some(number) = self.function_number(function) else { return Ok(None) };
-        let first = self.below(&self.image()?, StateTable::Ready, number, 0, 1)?;
-        Ok(first.first().map(|(_, found)| found.element.enqueued_ms))
+        let first = self.scan_index(&self.image()?, StateTable::Ready, number, 0, 1)?;
+        Ok(first.first().map(|(_, found)| found.queued.enqueued_ms))
     }
 
-    /// The same for each function that has such an element.
+    /// Returns [`Store::oldest_ready_ms`] for each function that has a ready request.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn all_oldest_ready_ms(&self) -> Result<Vec<(FunctionId, u64)>, StoreError> {
         let image = self.image()?;
         let mut oldest = Vec::new();
         for (number, function) in self.functions_with_ready() {
-            let first = self.below(&image, StateTable::Ready, number, 0, 1)?;
-            oldest.extend(first.first().map(|(_, found)| (function, found.element.enqueued_ms)));
+            let first = self.scan_index(&image, StateTable::Ready, number, 0, 1)?;
+            oldest.extend(first.first().map(|(_, found)| (function, found.queued.enqueued_ms)));
         }
         Ok(oldest)
     }
 
-    /// `None`: it never existed, or is done.
-    pub fn element(&self, id: RequestId) -> Result<Option<StoredElement>, StoreError> {
-        let element = self.read(|image| plan::element(image, id))?;
-        Ok(element.and_then(|element| self.with_function(id, element)))
+    /// Returns the state of a queued request, or `None` if it never existed or is done.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
+    pub fn queued_request(&self, id: RequestId) -> Result<Option<RequestRecord>, StoreError> {
+        let queued = self.read(|image| plan::queued_request(image, id))?;
+        Ok(queued.and_then(|queued| self.with_function(id, queued)))
     }
 
-    /// The request of an element, as `queue::request::StoredRequest` encodes it.
+    /// Returns the encoded [`slimfaas_model::request::RequestPayload`] of a queued request.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn request(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
-        self.read(|image| match plan::element(image, id)? {
-            Some(element) => plan::request(image, id, &element).map(Some),
+        self.read(|image| match plan::queued_request(image, id)? {
+            Some(queued) => plan::request(image, id, &queued).map(Some),
             None => Ok(None),
         })
     }
 
-    /// Up to `max` elements whose bodies are files, by id from `from` on. Fewer than `max`: there are no more.
+    /// Lists up to `max` body files in id order, starting at `from`. A shorter list is the last page.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn bodies(&self, from: RequestId, max: usize) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
         self.read(|image| {
             let mut found = Vec::new();
@@ -190,58 +245,94 @@ impl Store {
         })
     }
 
-    /// The file that is the body of an element. `None`: there is no such element, or its body is no file.
+    /// Returns the body file of a queued request, or `None` if the request does not exist or has an inline body.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn body(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
         let found = self.read(|image| plan::body_from(image, &id.0))?;
         Ok(found.filter(|(found, _)| *found == id).map(|(_, file)| file))
     }
 
-    /// Up to `max` dead letters of a function, the oldest first, and the cursor of the next page. The first page has
+    /// Lists up to `max` dead letters of a function, oldest first, and the cursor of the next page. The first page has
     /// cursor zero.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn dead_letters(
         &self,
         function: &FunctionId,
         cursor: u64,
         max: usize,
-    ) -> Result<(Vec<StoredElement>, Option<u64>), StoreError> {
+    ) -> Result<(Vec<RequestRecord>, Option<u64>), StoreError> {
         let Some(number) = self.function_number(function) else { return Ok((Vec::new(), None)) };
-        let mut rows = self.below(&self.image()?, StateTable::Dead, number, cursor, max.saturating_add(1))?;
+        let mut rows = self.scan_index(&self.image()?, StateTable::Dead, number, cursor, max.saturating_add(1))?;
         let more = (rows.len() > max).then(|| rows.pop()).flatten();
         let next = more.map(|(order, _)| order);
         Ok((rows.into_iter().map(|(_, found)| found).collect(), next))
     }
 
-    /// Changes with each change of what [`Store::jobs`] returns.
+    /// Returns a counter that changes whenever the result of [`Store::jobs`] does.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn jobs_generation(&self) -> Result<u64, StoreError> {
         self.read(jobs_plan::generation)
     }
 
     /// The runs and schedules of all jobs.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn jobs(&self) -> Result<JobsView, StoreError> {
         self.read(jobs_plan::view)
     }
 
-    /// The specification of a run. `None`: it is gone, or has ended.
-    pub fn job_spec(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
+    /// Returns the specification of a run, or `None` if the run is gone or has ended.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
+    pub fn job_spec(&self, id: RunId) -> Result<Option<Bytes>, StoreError> {
         self.read(|image| jobs_plan::spec(image, id))
     }
 
     /// The size of all API documents, and a number that changes with them.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn document_totals(&self) -> Result<DocumentTotals, StoreError> {
         self.read(documents::totals)
     }
 
     /// The functions that have an API document. Reads all documents.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn document_owners(&self) -> Result<BTreeSet<FunctionId>, StoreError> {
         self.read(documents::owners)
     }
 
     /// The API document of a function, as JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn document(&self, function: &FunctionId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|image| documents::text(image, function))
     }
 
-    /// The whole state at one moment: that of [`Store::applied`] then.
+    /// Returns a consistent view of the whole state, as of the current value of [`Store::applied`].
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the state cannot be read.
     pub fn state(&self) -> Result<impl TableReader + use<>, StoreError> {
         self.image()
     }
@@ -250,15 +341,15 @@ impl Store {
         read(&self.image()?).map_err(|error| self.corrupt(&error))
     }
 
-    /// Elements of one function in the order of an index, with their place in it.
-    fn below(
+    /// Lists requests of one function in the order of an index, with their sequence numbers.
+    fn scan_index(
         &self,
         image: &impl TableReader,
         table: StateTable,
         number: u64,
         from: u64,
         max: usize,
-    ) -> Result<Vec<(u64, StoredElement)>, StoreError> {
+    ) -> Result<Vec<(u64, RequestRecord)>, StoreError> {
         let corrupt = |error: TableError| self.corrupt(&error);
         let mut rows = Vec::new();
         let mut next = Some(from);
@@ -266,23 +357,24 @@ impl Store {
             let Some((key, value)) = image.first(table, &pair(number, at)).map_err(corrupt)? else { break };
             let Some((_, order)) = unpair(&key).filter(|(of, _)| *of == number) else { break };
             let Ok(id) = <[u8; 16]>::try_from(&value[..]) else { break };
-            if let Some(element) = plan::element(image, RequestId(id)).map_err(corrupt)? {
-                rows.extend(self.with_function(RequestId(id), element).map(|found| (order, found)));
+            if let Some(queued) = plan::queued_request(image, RequestId(id)).map_err(corrupt)? {
+                rows.extend(self.with_function(RequestId(id), queued).map(|found| (order, found)));
             }
             next = order.checked_add(1);
         }
         Ok(rows)
     }
 
-    fn with_function(&self, id: RequestId, element: QueuedRequest) -> Option<StoredElement> {
-        let function = self.function_of(element.function)?;
-        Some(StoredElement { id, function, element })
+    fn with_function(&self, id: RequestId, queued: QueuedRequest) -> Option<RequestRecord> {
+        let function = self.function_of(queued.function)?;
+        Some(RequestRecord { id, function, queued })
     }
 }
 
-impl StoredElement {
+impl RequestRecord {
+    /// Returns whether the request is a dead letter.
     pub fn is_dead(&self) -> bool {
-        matches!(self.element.phase, RequestPhase::Dead { .. })
+        matches!(self.queued.phase, RequestPhase::Dead { .. })
     }
 }
 

@@ -9,6 +9,10 @@ use std::path::Path;
 const OTHERS: u32 = 0o077;
 
 /// Creates the directory, or restricts an existing one.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be created or restricted. Lacking the permission to change its mode is not an error.
 pub fn create_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     restrict(path)
@@ -19,7 +23,11 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-/// The result of a file operation. `None`: there is no such file.
+/// Maps a "not found" error of a file operation to `None`.
+///
+/// # Errors
+///
+/// Returns any other error unchanged.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

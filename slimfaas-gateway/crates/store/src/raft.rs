@@ -2,6 +2,7 @@
 //! knows openraft and redb.
 
 mod bootstrap;
+mod clock_sync;
 mod corruption;
 mod database;
 mod elections;
@@ -14,8 +15,10 @@ mod members;
 mod network;
 mod open;
 mod proposer;
+mod retention;
 mod serve;
 mod shared;
+mod snapshot;
 mod time;
 mod types;
 mod wire;
@@ -44,31 +47,33 @@ pub use self::database::{StorageBackend, StoreBackend};
 use self::links::{PeerLinks, kind};
 use self::logfile::LogFile;
 use self::network::RaftPeers;
+pub use self::open::DiskWriter;
 use self::open::OpenedStore;
-pub use self::open::{DiskPace, DiskWriter};
 use self::proposer::{Proposal, ProposalState, StoreContext};
 use self::serve::StoreServer;
 pub use self::shared::StoreCounters;
 use self::shared::StoreShared;
 pub use self::types::Entropy;
 use self::types::{LogId, RaftMember, Types};
+pub use self::writer::DiskLatency;
 use super::{Effects, Role, Store, StoreError, StoreOptions};
-use crate::StoredElement;
+use crate::RequestRecord;
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::PeerRun;
 use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
 
-/// Also the timeout of openraft's calls to a peer, including the peer's disk sync; openraft then repeats the call.
+/// Heartbeat interval. openraft also uses it as the timeout of a call, including the peer's disk sync, and then
+/// retries.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// For the log to record that this process stops.
+/// Maximum wait for the log to record that this process is stopping.
 const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For this node to lose its vote. Without that the remaining nodes may have no majority.
+/// Maximum wait for this node's removal from the voters, without which the remaining nodes may have no majority.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A failed disk ends Raft too, and reports the reason a moment later.
+/// Maximum wait for the cause after Raft has stopped: a failed disk stops Raft first, and is reported a moment later.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct StoreNode {
@@ -115,6 +120,11 @@ fn config() -> Config {
 
 impl Store {
     /// Opens or creates the store's files and starts Raft's own tasks, which end with [`StoreWorker::run`].
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Corrupt`] if the files are corrupt and there is no peer to restore them from, and
+    /// [`StoreError::Unopened`] for any other failure.
     pub async fn open(options: StoreOptions) -> Result<(Self, StoreWorker, Effects), StoreError> {
         let has_backend = options.backend.is_some();
         // The list may not have arrived yet.
@@ -138,8 +148,8 @@ impl Store {
                 open_files(corruption::StoreFiles::of(database, log).map_err(|error| unopened(&error))?)
             }
             None => match open_files(open_dir()?) {
-                // Corruption that redb's own check did not find. Opening again treats it like corruption found by a former
-                // process.
+                // Corruption that redb's own check did not find. Opening again treats it like corruption found by a
+                // former process.
                 Err(error) if error.is_corruption() => {
                     corruption::note(&options.dir, &error).map_err(|error| unopened(&error))?;
                     open_files(open_dir()?)
@@ -177,15 +187,19 @@ impl Store {
         Ok((Self { node, unreached: None }, worker, effects_out))
     }
 
-    /// Has this handle and its clones reject new calls while an unreached peer is no voter of this store: it may have a
-    /// store of its own, and neither would have what the other one stores.
+    /// Makes this handle and its clones reject new requests while an unreachable peer is not a voter: that peer may
+    /// have a separate store (split brain).
     #[must_use]
     pub fn with_unreached(self, unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) -> Self {
         Self { unreached, ..self }
     }
 
-    /// Whether new calls may be stored.
-    pub fn takes_calls(&self) -> Result<(), StoreError> {
+    /// Checks that new requests may be stored.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Divided`] if an unreachable peer is not a voter.
+    pub fn check_accepting(&self) -> Result<(), StoreError> {
         let unreached = self.unreached.as_ref().map(|unreached| unreached.borrow().clone()).unwrap_or_default();
         if unreached.is_empty() {
             return Ok(());
@@ -195,14 +209,19 @@ impl Store {
         if unreached.iter().all(is_voter) { Ok(()) } else { Err(StoreError::Divided) }
     }
 
-    /// Has a command applied, whichever node leads. A reply means that it is on the disks of a majority. It is applied
-    /// once, however often it had to be sent.
+    /// Proposes a command to the current leader. A reply means that the command is on the disks of a majority. It is
+    /// applied once, however often it had to be sent.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unknown`] if the command was sent but not answered within `timeout`: it may still be applied.
+    /// After any other error, nothing was stored.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Reply, StoreError> {
         if matches!(&command, Command::Enqueue(enqueue) if enqueue.request.len() > super::REQUEST_BYTES_MAX) {
             return Err(StoreError::TooLarge);
         }
-        if command.is_new_call() {
-            self.takes_calls()?;
+        if command.is_client_request() {
+            self.check_accepting()?;
         }
         let deadline = clock::now() + timeout;
         let (done, reply) = oneshot::channel();
@@ -221,12 +240,16 @@ impl Store {
     }
 
     /// Waits until reads include everything that any node acknowledged before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::NotAccepted`] if this node does not reach the leader's commit index within `timeout`.
     pub async fn catch_up(&self, timeout: Duration) -> Result<(), StoreError> {
         let deadline = clock::now() + timeout;
         loop {
             if let Some(index) = self.node.read_index(deadline).await {
-                // What is applied later becomes readable soon without this. Errors are reported by `failure`.
-                let _failed = self.show().await.is_err();
+                // Entries applied later become readable soon without this. Errors are reported by `failure`.
+                let _failed = self.make_readable().await.is_err();
                 let mut visible = self.applied();
                 let seen = visible.wait_for(|visible| *visible >= Some(index));
                 return match tokio::time::timeout_at(deadline, seen).await {
@@ -242,8 +265,12 @@ impl Store {
     }
 
     /// Waits until reads include everything that this node has applied. Otherwise they lag by some milliseconds.
-    pub async fn show(&self) -> Result<(), StoreError> {
-        self.node.server.disk.show(self.shared()).await.map_err(|_stopped| StoreError::Stopped)
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] if the writer has stopped.
+    pub async fn make_readable(&self) -> Result<(), StoreError> {
+        self.node.server.disk.make_readable(self.shared()).await.map_err(|_stopped| StoreError::Stopped)
     }
 
     fn shared(&self) -> &StoreShared {
@@ -254,35 +281,36 @@ impl Store {
         StateImage::now(&self.node.database, &self.node.file).map_err(|error| self.corrupt(&error))
     }
 
-    /// A state that cannot be read stops the store.
+    /// Stops the store because its state cannot be read.
     pub(crate) fn corrupt(&self, error: &TableError) -> StoreError {
         self.shared().fail(error);
         StoreError::Stopped
     }
 
-    /// Counters of a function's queue, as this node has applied the log. `None`: it has neither elements nor slots.
+    /// Counters of a function's queue, as this node has applied the log. Returns `None` if it has neither requests nor
+    /// slots.
     pub fn queue(&self, function: &FunctionId) -> Option<FunctionQueue> {
         self.shared().queues.lock().functions.get(function).cloned()
     }
 
-    /// Of all functions, by namespace and name.
+    /// Returns the queue counters of all functions, ordered by namespace and name.
     pub fn queues(&self) -> Vec<FunctionQueue> {
         self.shared().queues.lock().functions.values().cloned().collect()
     }
 
-    /// An element whose request has succeeded lately, with its attempts.
-    pub fn ended(&self, id: RequestId) -> Option<StoredElement> {
+    /// Returns a request that has succeeded recently, with its attempts.
+    pub fn ended(&self, id: RequestId) -> Option<RequestRecord> {
         self.shared().ended.lock().iter().rev().find(|ended| ended.id == id).cloned()
     }
 
-    /// Elements of all functions, including dead letters, and their bytes.
+    /// Returns the number and bytes of all queued requests, including dead letters.
     pub fn totals(&self) -> (u64, u64) {
         let queues = self.shared().queues.lock();
-        (queues.elements, queues.bytes)
+        (queues.requests, queues.bytes)
     }
 
-    /// Functions whose queue has changed since the last call; `None`: all may have. For one reader, which calls it when
-    /// [`Store::applied`] changes.
+    /// Returns the functions whose queue has changed since the last call, or `None` if all may have. Supports a single
+    /// reader, which calls it when [`Store::applied`] changes.
     pub fn take_changed_queues(&self) -> Option<BTreeSet<FunctionId>> {
         self.shared().queues.lock().changed.replace(BTreeSet::new())
     }
@@ -292,7 +320,7 @@ impl Store {
         queues.by_number.iter().find(|(_, function)| *function == id).map(|(number, _)| *number)
     }
 
-    /// Functions with elements that wait for a slot, by their number in the tables.
+    /// Functions with requests that wait for a slot, by their number in the tables.
     pub(crate) fn functions_with_ready(&self) -> Vec<(u64, FunctionId)> {
         let queues = self.shared().queues.lock();
         let has_ready = |id: &FunctionId| queues.functions.get(id).is_some_and(|queue| queue.ready > 0);
@@ -309,24 +337,24 @@ impl Store {
         self.node.context.voters()
     }
 
-    /// Whether a voter has this node's name and another disk: the lost one, whose place this node is to take.
+    /// Returns whether a voter has this node's name but another disk: the lost one, which this node is to replace.
     pub fn replaces_a_voter(&self) -> bool {
         let links = &self.node.context.links;
         self.voters().iter().any(|(node, name)| *node != links.node && **name == *links.name)
     }
 
-    /// The log's time, with which a new entry would be stamped. All times in the state are of this clock, which a wrong
-    /// wall clock of one node does not change.
+    /// Returns the log time in Unix milliseconds, with which a new entry would be stamped. All times in the state use
+    /// this clock, which a wrong wall clock of one node does not change.
     pub fn time_ms(&self) -> u64 {
         self.shared().time_ms()
     }
 
-    /// False after a start, until it is known how much time has passed since the last log entry.
+    /// Returns false after a start, until it is known how much time has passed since the last log entry.
     pub fn is_time_settled(&self) -> bool {
         self.shared().is_time_settled.load(Ordering::Relaxed)
     }
 
-    /// By how much this node's wall clock is ahead of the log's time.
+    /// Returns the seconds by which this node's wall clock is ahead of the log time.
     pub fn clock_offset_secs(&self) -> i64 {
         self.shared().clock_offset_secs()
     }
@@ -336,7 +364,7 @@ impl Store {
         *self.shared().me.borrow()
     }
 
-    /// Changes with every log entry; receivers may miss values.
+    /// Watches this node's role, which changes with every log entry; receivers may miss values.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.node.role.subscribe()
     }
@@ -346,18 +374,18 @@ impl Store {
         self.shared().visible.subscribe()
     }
 
-    /// Whether the store's files were corrupt, and no peer has their content. Then no leader is elected until an
+    /// Watches whether the store's files were corrupt and no peer has their content. Then no leader is elected until an
     /// operator restores or removes them.
     pub fn lost(&self) -> watch::Receiver<bool> {
         self.shared().lost.subscribe()
     }
 
-    /// Why the store has failed. The process should end then, as it can neither store nor deliver.
+    /// Watches the cause of the store's failure. The process should exit then, as it can neither store nor deliver.
     pub fn failure(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.shared().failure.subscribe()
     }
 
-    /// On the leader: the other nodes by name, and how many log entries they lack.
+    /// Returns each follower's name and replication lag in log entries. The list is empty unless this node leads.
     pub fn lags(&self) -> Vec<(Arc<str>, u64)> {
         let context = &self.node.context;
         let metrics = context.raft.metrics();
@@ -372,6 +400,7 @@ impl Store {
         others.filter_map(lag).collect()
     }
 
+    /// Returns the counters of disk writes and applied commands.
     pub fn counters(&self) -> &StoreCounters {
         &self.shared().counters
     }
@@ -404,11 +433,12 @@ impl StoreWorker {
         let sequencer = proposer::run_sequencer(raft.clone(), Arc::clone(shared), self.submissions);
         workers.spawn("store-sequencer", sequencer.map(Ok));
         workers.spawn("store-proposer", proposer::run(context.clone(), self.proposals).map(Ok));
-        workers.spawn("store-elections", elections::run(context.clone()).map(Ok));
+        let elections = elections::run(raft.clone(), context.links.node, Arc::clone(&context.links.elections));
+        workers.spawn("store-elections", elections.map(Ok));
         workers.spawn("store-presence", maintenance::register_process(context.clone()).map(Ok));
         workers.spawn("store-timers", maintenance::run_timers(context.clone()).map(Ok));
         workers.spawn("store-peers", maintenance::detect_dead_peers(context.clone()).map(Ok));
-        workers.spawn("store-clocks", time::run(context.clone()).map(Ok));
+        workers.spawn("store-clocks", clock_sync::run(context.clone()).map(Ok));
         workers.spawn("store-compaction", maintenance::purge_log(context.clone(), self.log_bytes).map(Ok));
         let bootstrap = bootstrap::run(context.clone(), Arc::clone(&server.disk), self.bootstrap);
         // The only one that completes.
@@ -421,7 +451,7 @@ impl StoreWorker {
             () = stop => true,
             () = wait_or_pending(&mut failure, Option::is_some) => false,
             () = raft_ended(raft) => {
-                shared.end("Raft has ended by itself: restart this node, and report what its log says before");
+                shared.end("Raft stopped unexpectedly: restart this node, and report the preceding log lines");
                 false
             }
             failure = failed_worker(&mut workers) => {
@@ -439,9 +469,9 @@ impl StoreWorker {
 }
 
 impl StoreNode {
-    /// Has the peers deliver what this process was delivering. Gives up the vote if this node was scaled down, or if
-    /// the number of voters is even: that tolerates no more failures than one voter less, and of two voters the other
-    /// one could not go on if this one returned with an empty volume.
+    /// Hands this process's deliveries to the peers. Leaves the voters if this node was scaled down, or if their number
+    /// is even: that tolerates no more failures than one voter less, and with two voters the other one could not
+    /// continue if this one returned with an empty volume.
     async fn leave(&self) {
         let StoreContext { raft, links, shared, .. } = &self.context;
         let me = *shared.me.borrow();
@@ -488,7 +518,7 @@ async fn raft_ended(raft: &Raft<Types>) {
     tokio::time::sleep(REASON_TIMEOUT).await;
 }
 
-/// The end of Raft ends its workers too, and is the better reason: it is reported first.
+/// Waits for a worker to fail. Delays the report so that a failure of Raft, which also ends workers, is reported first.
 async fn failed_worker(workers: &mut Workers) -> WorkerFailure {
     let failure = workers.failed().await;
     if !failure.is_panic {

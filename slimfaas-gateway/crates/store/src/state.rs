@@ -1,10 +1,10 @@
-//! The replicated state: the queue, the jobs, the functions' API documents, and the batches that were applied, so that none
-//! is applied twice.
+//! The replicated state: the queue, the jobs, the functions' API documents, and the batches that were applied, so that
+//! none is applied twice.
 //!
-//! Everything in this directory is pure: each gateway applies the same log entries and gets the same rows in the ordered tables
-//! of [`tables::Tables`], which `store` implements over its database.
+//! Pure. Each gateway applies the same log entries and gets the same rows in the ordered [`tables`], which `raft`
+//! implements over its database.
 //!
-//! Reading order: `codec` and `tables`, `entry`, `queue`, `jobs`, `documents`, `snapshot`.
+//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`].
 
 pub mod documents;
 pub mod entry;
@@ -21,14 +21,14 @@ use slimfaas_model::codec::{Codec, fixed, record};
 use crate::state::entry::{Batch, BatchReply, decode_entry};
 use crate::state::jobs::plan::JobRegistry;
 use crate::state::queue::command::{Command, Reply, StateEffect};
-use crate::state::queue::plan::{Queue, element};
+use crate::state::queue::plan::{Queue, queued_request};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair};
 
 /// The number of the row with a node's [`PeerSession`]; batches count from 1.
 const SESSION: u64 = 0;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ReplicatedState {
+pub(crate) struct ReplicatedState {
     pub queue: Queue,
     pub jobs: JobRegistry,
     sessions: BTreeMap<u64, PeerSession>,
@@ -45,7 +45,7 @@ record! {
 }
 
 impl ReplicatedState {
-    pub fn load(tables: &impl TableReader) -> Result<Self> {
+    pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let mut state =
             Self { queue: Queue::load(tables)?, jobs: JobRegistry::load(tables)?, sessions: BTreeMap::new() };
         for row in tables.scan(StateTable::Replies, &[]) {
@@ -73,7 +73,7 @@ impl ReplicatedState {
         for mut batch in batches {
             for command in &mut batch.commands {
                 if let Command::Enqueue(enqueue) = command {
-                    enqueue.place.entry = index;
+                    enqueue.position.entry = index;
                 }
             }
             let already = effects.len();
@@ -183,9 +183,9 @@ pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &By
     let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
     for command in batches.into_iter().flat_map(|batch| batch.commands) {
         let Command::Enqueue(enqueue) = command else { continue };
-        let Some(element) = element(tables, enqueue.id)? else { continue };
-        // A batch that was proposed twice is in two entries; its elements name the first.
-        if element.request.entry == index {
+        let Some(queued) = queued_request(tables, enqueue.id)? else { continue };
+        // A batch that was proposed twice is in two entries; its requests name the first.
+        if queued.position.entry == index {
             tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
         }
     }
@@ -203,8 +203,8 @@ mod tests {
     use super::*;
     use crate::state::entry::encode_entry;
     use crate::state::queue::command::Enqueue;
-    use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestLocation};
     use crate::state::queue::plan;
+    use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
     use crate::state::tables::tests::MemoryTables;
 
     const ME: PeerRun = PeerRun { node: 5, incarnation: 1 };
@@ -232,8 +232,8 @@ mod tests {
     fn enqueue(number: u8) -> Command {
         let policy = Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() };
         let function = FunctionId::new("demo", "a");
-        let (request, place) = (vec![number; 10].into(), RequestLocation::default());
-        Command::Enqueue(Enqueue { id: RequestId([number; 16]), function, policy, request, place, body_file: None })
+        let (request, position) = (vec![number; 10].into(), LogPosition::default());
+        Command::Enqueue(Enqueue { id: RequestId([number; 16]), function, policy, request, position, body_file: None })
     }
 
     fn done() -> BatchReply {
@@ -248,10 +248,10 @@ mod tests {
         machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }]);
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
         let end = AttemptEnd::Status(200);
-        let complete = Command::Complete { element: RequestId([1; 16]), attempt: 1, end };
+        let complete = Command::Complete { id: RequestId([1; 16]), attempt: 1, end };
         assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
-        assert_eq!(machine.state.queue.totals(), (0, 0), "the element was not stored again");
+        assert_eq!(machine.state.queue.totals(), (0, 0), "the request was not stored again");
         assert_eq!(machine.apply(ME, 3, 3, vec![enqueue(2)]), done());
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), BatchReply::Settled);
         assert_eq!(machine.tables.count(StateTable::Replies), 2, "the session, and what is not settled");
@@ -259,7 +259,7 @@ mod tests {
 
     /// A node that took them for corruption would set aside an intact store.
     #[test]
-    fn commands_of_another_version_are_no_corruption() {
+    fn commands_of_another_version_are_not_corruption() {
         let mut machine = Machine::default();
         let mut batch = Batch { from: ME, number: 0, settled: 0, commands: vec![Command::Due] }.encode().to_vec();
         *batch.last_mut().unwrap() = 0xff;
@@ -267,8 +267,8 @@ mod tests {
         let error = machine.state.apply(7, entry, &mut machine.tables, &mut Vec::new()).unwrap_err();
         assert!(!error.is_corruption());
         assert!(error.to_string().starts_with("log entry 7 has an unknown kind of Command: another version wrote it"));
-        machine.tables.put(StateTable::Elements, b"key", &[0xff]).unwrap();
-        let read = machine.tables.decoded::<Reply>(StateTable::Elements, b"key");
+        machine.tables.put(StateTable::QueuedRequests, b"key", &[0xff]).unwrap();
+        let read = machine.tables.decoded::<Reply>(StateTable::QueuedRequests, b"key");
         assert!(!read.unwrap_err().is_corruption());
     }
 
@@ -294,7 +294,7 @@ mod tests {
         machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
         let request = |tables: &MemoryTables, number: u8| {
             let id = RequestId([number; 16]);
-            element(tables, id).unwrap().map(|element| plan::request(tables, id, &element).unwrap())
+            queued_request(tables, id).unwrap().map(|queued| plan::request(tables, id, &queued).unwrap())
         };
         let expected = [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
         assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected);

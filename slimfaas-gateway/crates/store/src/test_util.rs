@@ -1,4 +1,4 @@
-//! In-process clusters for tests, in this crate and, with the feature `test-util`, in others.
+//! In-process clusters and a simulated disk for tests, in this crate and, with the feature `test-util`, in others.
 #![allow(
     missing_docs,
     clippy::missing_errors_doc,
@@ -9,3 +9,4 @@
 
 pub mod bodies;
 pub mod cluster;
+pub mod disk;

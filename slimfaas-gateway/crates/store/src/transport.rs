@@ -1,4 +1,4 @@
-//! How the store reaches peers: one call, one answer. The peer port authenticates both sides.
+//! The store's RPC transport to peers. The peer port authenticates both sides.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,22 +11,28 @@ use slimfaas_runtime::clock;
 
 use super::Store;
 
+/// Carries the store's calls to peers. Tests and simulations replace the network through it.
 pub trait Transport: Send + Sync + 'static {
     /// Sends a call to the peer port at `to`, where [`Store::serve`] answers it.
     fn call(&self, to: SocketAddr, lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_>;
 }
 
+/// A call in flight, which resolves to the peer's answer.
 pub type Calling<'a> = BoxFuture<'a, Result<Bytes, TransportError>>;
 
-/// Snapshots must not delay Raft's other calls.
+/// Traffic class of a call, so that snapshots do not delay Raft's other calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
+    /// Replication, votes, proposals and other short calls.
     Raft,
+    /// Chunks of a snapshot.
     Snapshot,
 }
 
+/// Failure of a call to a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
+    /// The peer did not receive the call.
     #[error("peer cannot be reached: {0}")]
     NotSent(String),
     /// The peer may have received the call.
@@ -50,7 +56,7 @@ impl Transport for PeerClient {
     }
 }
 
-/// Registered for [`CallKind::Raft`] and [`CallKind::Snapshot`].
+/// Serves [`CallKind::Raft`] and [`CallKind::Snapshot`].
 impl PeerService for Store {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move { Ok(Store::serve(self, request).await) })

@@ -1,5 +1,5 @@
-//! Counters of functions: calls, requests in flight, requests waiting. Those of this node are counted without locks;
-//! those of other nodes are as last reported.
+//! Per-function counters of calls, in-flight requests and waiting requests. Local counters are lock-free; remote ones
+//! hold the peers' latest reports.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use tokio::sync::futures::Notified;
 
 use crate::edges::Callers;
 use crate::freezing::Freezing;
-use crate::places::{Exchange, Permits};
+use crate::permits::{PermitLedger, Permits};
 use crate::start::{LastStart, StartTrace};
 use crate::work::WorkCounter;
 
-/// Queued requests of one function by their state; only `queue::worker` changes them.
+/// Queued requests of one function by their state; only the queue worker changes them.
 #[derive(Default)]
 pub struct QueueCounts {
-    /// They could be delivered now.
+    /// Requests that are ready for delivery.
     pub ready: AtomicU32,
-    /// They are being delivered.
+    /// Requests with an attempt in flight.
     pub running: AtomicU32,
-    /// They wait for a retry.
+    /// Requests that wait for a retry.
     pub waiting: AtomicU32,
 }
 
@@ -33,145 +33,155 @@ pub struct QueueCounts {
 #[derive(Default)]
 pub struct Live {
     last_call: AtomicU64,
-    /// Requests that hold a slot of this node; only `proxy::slot` changes it.
+    /// Requests that hold a slot of this gateway; only the proxy changes it.
     pub in_flight: AtomicU32,
-    /// Requests that wait on this node for an endpoint or a slot; only `proxy::{wake, slot}` change it.
+    /// Requests that wait on this gateway for an endpoint or a slot; only the proxy changes it.
     pub waiting: AtomicU32,
-    /// Of the function's limit on parallel calls.
-    pub places: Permits,
-    /// Locked while places of the function or of its endpoints move.
-    pub exchange: Mutex<Exchange>,
-    /// Kept apart from `last_call`: calls of other nodes must not be reported to other nodes.
+    /// This gateway's permits under the per-function concurrency limit.
+    pub permits: Permits,
+    /// Record of permit transfers. Its lock guards changes to the permits of the function and of its endpoints.
+    pub ledger: Mutex<PermitLedger>,
+    /// Tick of the latest call on a peer. It is separate from `last_call`, so that it is not reported back to peers.
     remote_last_call: AtomicU64,
     remote_in_flight: AtomicU32,
     remote_waiting: AtomicU32,
-    /// The function is quiet here, and the other nodes know it: they must be notified of the next call.
-    news_awaited: AtomicBool,
-    /// Notifies the task that reports to other nodes.
-    news: Arc<Notify>,
-    /// Queued requests that are still to be delivered, on whichever node; only `queue::worker` changes it.
+    /// The function was reported to the peers as idle, so they must be notified of the next call.
+    first_call_awaited: AtomicBool,
+    /// Notifies the task that reports to peers.
+    first_call: Arc<Notify>,
+    /// Queued requests that are still to be delivered, on any gateway; only the queue worker changes it.
     pub queued: AtomicU32,
+    /// Queued requests by state.
     pub queue: QueueCounts,
-    /// What the triggers of `SlimFaas/Scale` say, while this gateway leads; only `scaler::scraper` changes it.
+    /// Latest result of the scaling triggers while this gateway leads; only the scaler changes it.
     pub triggers: Mutex<Arc<TriggerResult>>,
-    /// Of this node, if the function scales by demand; only `proxy::slot` changes it.
+    /// Load on this gateway, if the function scales by demand; only the proxy changes it.
     pub work: WorkCounter,
-    /// Replicas that the function needs, if it scales by demand; only `scaler` changes it.
+    /// Replicas that the function needs, if it scales by demand; only the scaler changes it.
     pub wanted: AtomicU32,
-    /// Of all other nodes, since this one started.
+    /// Load on all peers since this gateway started.
     remote_work: Mutex<Work>,
-    /// The next call may wake something that sleeps: the scaler must be notified.
+    /// The scaler must be notified of the next call, which may wake other functions.
     call_awaited: AtomicBool,
-    /// The scaler has been notified and has not read the counters yet; only `scaler` changes it.
+    /// The scaler has been notified and has not read the counters yet; only the scaler changes it.
     pub is_announced: AtomicBool,
     /// The function was called or had replicas since the gateway started: metrics show it from then on.
     was_used: AtomicBool,
-    /// Where the search for the least loaded endpoint starts, so that ties are spread.
+    /// Start index of the search for the least loaded endpoint, rotated to spread ties.
     pub rotation: AtomicU32,
+    /// Requests that wait for a slot.
     pub slot_queue: SlotQueue,
+    /// Responses by status class.
     pub statuses: StatusCounts,
+    /// Histogram of request durations.
     pub durations: Durations,
     /// Requests that found no ready endpoint, by how long they waited for one.
     pub cold_starts: Durations,
-    /// Of the present start from zero, or the last one.
+    /// Phases of the current or latest cold start.
     pub start: StartTrace,
+    /// Timing of the latest cold start that a request waited for.
     pub last_start: LastStart,
+    /// Freezing decision and freezer states of the pods.
     pub freezing: Freezing,
+    /// Request counts by caller.
     pub callers: Callers,
     /// Notifies requests that wait for an endpoint, at each change of the function.
     changed: Notify,
 }
 
 impl Live {
-    /// `news` is notified as [`Self::await_news`] asks. `pairs`: see [`Callers::new`].
-    pub fn new(news: Arc<Notify>, pairs: &Arc<AtomicU32>) -> Self {
-        Self { news, callers: Callers::new(pairs), ..Self::default() }
+    /// Creates zeroed counters. See [`Self::await_first_call`] for `first_call`, and [`Callers::new`] for `pairs`.
+    pub fn new(first_call: Arc<Notify>, pairs: &Arc<AtomicU32>) -> Self {
+        Self { first_call, callers: Callers::new(pairs), ..Self::default() }
     }
 
     /// Counts as a call at `tick`: keeps the function awake for its inactivity timeout.
     pub fn note_call(&self, tick: Tick) {
-        // In one order with `call_awaited`, so that either the caller sees the flag or the scaler sees the call.
-        // A load first: most calls within one millisecond need no write to the shared line.
+        // Sequentially consistent with `call_awaited`: either the caller sees the flag or the scaler sees the call.
+        // Loading first spares most calls within one millisecond a write to the shared cache line.
         if self.last_call.load(Ordering::SeqCst) < tick.0 {
             self.last_call.fetch_max(tick.0, Ordering::SeqCst);
         }
-        if self.news_awaited.load(Ordering::SeqCst) && self.news_awaited.swap(false, Ordering::SeqCst) {
-            self.news.notify_one();
+        if self.first_call_awaited.load(Ordering::SeqCst) && self.first_call_awaited.swap(false, Ordering::SeqCst) {
+            self.first_call.notify_one();
         }
     }
 
-    /// Counts as a call that another node had at `tick` (of this node's clock).
+    /// Records a call on a peer. `tick` is on this gateway's clock.
     pub fn note_remote_call(&self, tick: Tick) {
         self.remote_last_call.fetch_max(tick.0, Ordering::SeqCst);
     }
 
-    /// Replaces the sums of all other nodes.
+    /// Replaces the totals of all peers.
     pub fn set_remote(&self, in_flight: u32, waiting: u32) {
         self.remote_in_flight.store(in_flight, Ordering::Relaxed);
         self.remote_waiting.store(waiting, Ordering::Relaxed);
     }
 
-    /// Adds what another node has done since its last report.
+    /// Adds a peer's load since its previous report.
     pub fn add_remote_work(&self, new: Work) {
         let mut work = self.remote_work.lock();
         work.ended += new.ended;
         work.busy_millis += new.busy_millis;
     }
 
-    /// What other nodes have done since this one started.
+    /// Returns the load on all peers since this gateway started.
     pub fn remote_work(&self) -> Work {
         *self.remote_work.lock()
     }
 
-    /// On any node.
+    /// Returns the time of the latest call on any gateway.
     pub fn last_call(&self) -> Tick {
         Tick(self.last_call.load(Ordering::SeqCst).max(self.remote_last_call.load(Ordering::SeqCst)))
     }
 
-    /// On this node.
+    /// Returns the time of the latest call on this gateway.
     pub fn last_local_call(&self) -> Tick {
         Tick(self.last_call.load(Ordering::SeqCst))
     }
 
-    /// Has the next call on this node notify `news`; read the counters again afterwards.
-    pub fn await_news(&self) {
-        self.news_awaited.store(true, Ordering::SeqCst);
+    /// Requests a notification on the next local call. Read the counters again afterwards.
+    pub fn await_first_call(&self) {
+        self.first_call_awaited.store(true, Ordering::SeqCst);
     }
 
-    /// Has the next call notify the scaler; read `last_call` again afterwards. False: it was to do so already.
+    /// Requests that the next call notify the scaler, and returns false if that was already requested. Read `last_call`
+    /// again afterwards.
     pub fn await_call(&self) -> bool {
         !self.call_awaited.swap(true, Ordering::SeqCst)
     }
 
-    /// After `note_call`: whether the scaler must be notified. True once per [`Self::await_call`].
+    /// Returns whether the scaler must be notified, once per [`Self::await_call`]. Call it after `note_call`.
     pub fn take_call_awaited(&self) -> bool {
         self.call_awaited.load(Ordering::SeqCst) && self.call_awaited.swap(false, Ordering::SeqCst)
     }
 
-    /// The function has or had replicas.
+    /// Records that the function has had replicas.
     pub(crate) fn note_replicas(&self) {
         self.was_used.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the function had replicas or a call since the gateway started.
+    /// Returns whether the function had replicas or a call since the gateway started.
     pub fn was_used(&self) -> bool {
         self.was_used.load(Ordering::Relaxed) || self.last_local_call() != Tick::NEVER
     }
 
-    /// Requests that hold a slot, on any node.
+    /// Requests that hold a slot, on any gateway.
     pub fn in_flight(&self) -> u32 {
         self.local_in_flight().saturating_add(self.remote_in_flight())
     }
 
-    /// Requests that wait for the function to wake or for a slot, on any node.
+    /// Requests that wait for the function to wake or for a slot, on any gateway.
     pub fn waiting(&self) -> u32 {
         self.local_waiting().saturating_add(self.remote_waiting())
     }
 
+    /// Returns the number of requests that hold a slot on this gateway.
     pub fn local_in_flight(&self) -> u32 {
         self.in_flight.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of requests that wait on this gateway for an endpoint or a slot.
     pub fn local_waiting(&self) -> u32 {
         self.waiting.load(Ordering::Relaxed)
     }
@@ -184,12 +194,12 @@ impl Live {
         self.remote_waiting.load(Ordering::Relaxed)
     }
 
-    /// Queued requests that are still to be delivered, on whichever node.
+    /// Queued requests that are still to be delivered, on any gateway.
     pub fn queued(&self) -> u32 {
         self.queued.load(Ordering::SeqCst)
     }
 
-    /// Whether requests need the function now, on any node.
+    /// Returns whether requests need the function now, on any gateway.
     pub fn is_busy(&self) -> bool {
         self.in_flight() > 0 || self.waiting() > 0 || self.queued() > 0
     }
@@ -205,33 +215,34 @@ impl Live {
     }
 }
 
-/// Requests that wait for a slot, first come, first served: only the head may try to take one.
+/// A FIFO queue of requests that wait for a slot. Only the head may try to acquire one.
 #[derive(Default)]
 pub struct SlotQueue {
     waiters: Mutex<VecDeque<Arc<Notify>>>,
-    /// Its length, so that the lock is not taken while the queue is empty.
+    /// Number of waiters, so that the lock is not taken while the queue is empty.
     len: AtomicU32,
 }
 
 impl SlotQueue {
+    /// Returns whether no request is waiting, without locking.
     pub fn is_empty(&self) -> bool {
         self.len.load(Ordering::SeqCst) == 0
     }
 
-    /// Joins the end of the queue; the place is given up when dropped.
-    pub fn join(&self) -> Place<'_> {
-        let turn = Arc::new(Notify::new());
+    /// Appends a waiter, which leaves the queue when dropped.
+    pub fn join(&self) -> Waiter<'_> {
+        let notify = Arc::new(Notify::new());
         let mut waiters = self.waiters.lock();
-        waiters.push_back(Arc::clone(&turn));
+        waiters.push_back(Arc::clone(&notify));
         self.len.store(u32::try_from(waiters.len()).unwrap_or(u32::MAX), Ordering::SeqCst);
         if waiters.len() == 1 {
             // A slot may have been released before this waiter was in the queue.
-            turn.notify_one();
+            notify.notify_one();
         }
-        Place { queue: self, turn }
+        Waiter { queue: self, notify }
     }
 
-    /// Something changed that may let the head take a slot.
+    /// Notifies the first waiter that a slot may be available.
     pub fn notify_head(&self) {
         if self.is_empty() {
             return;
@@ -243,23 +254,23 @@ impl SlotQueue {
     }
 }
 
-/// A waiter's place in a [`SlotQueue`].
-pub struct Place<'a> {
+/// An entry in a [`SlotQueue`], removed on drop.
+pub struct Waiter<'a> {
     queue: &'a SlotQueue,
-    turn: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
-impl Place<'_> {
-    /// Resolves when this waiter is the head and should try (again).
-    pub async fn turn(&self) {
-        self.turn.notified().await;
+impl Waiter<'_> {
+    /// Resolves when this waiter is the head and should try to acquire a slot.
+    pub async fn notified(&self) {
+        self.notify.notified().await;
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut waiters = self.queue.waiters.lock();
-        waiters.retain(|waiter| !Arc::ptr_eq(waiter, &self.turn));
+        waiters.retain(|waiter| !Arc::ptr_eq(waiter, &self.notify));
         self.queue.len.store(u32::try_from(waiters.len()).unwrap_or(u32::MAX), Ordering::SeqCst);
         // Whether this waiter took a slot or gave up, there may be another slot for the next one.
         if let Some(head) = waiters.front() {
@@ -292,12 +303,12 @@ mod tests {
 
     #[tokio::test]
     async fn announces_a_call_after_quiet_once() {
-        let news = Arc::new(Notify::new());
-        let live = Live::new(Arc::clone(&news), &Arc::default());
-        let announced = || tokio::time::timeout(std::time::Duration::from_millis(1), news.notified());
+        let first_call = Arc::new(Notify::new());
+        let live = Live::new(Arc::clone(&first_call), &Arc::default());
+        let announced = || tokio::time::timeout(std::time::Duration::from_millis(1), first_call.notified());
         live.note_call(Tick(1));
         assert!(announced().await.is_err());
-        live.await_news();
+        live.await_first_call();
         live.note_remote_call(Tick(2));
         assert!(announced().await.is_err());
         live.note_call(Tick(3));

@@ -1,4 +1,4 @@
-//! Where functions come from and how they are scaled. Each implementation writes the table and owns nothing above it.
+//! The interface to an orchestrator, which discovers functions, writes them to the table and scales them.
 
 pub mod jobs;
 pub mod logs;
@@ -18,11 +18,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>>;
 
-    /// Whether a dependency that is not a function (a helper process, a plain workload) is up.
+    /// Returns whether a dependency that is not a function (a helper process, a plain workload) is up.
     /// `None`: it does not exist.
     fn dependency_ready(&self, function: &FunctionId, name: &slimfaas_model::spec::Dependency) -> Option<bool>;
 
-    /// The output of a function's replicas.
+    /// Opens the log of one of a function's replicas.
     fn logs<'a>(
         &'a self,
         _function: &'a FunctionId,
@@ -32,30 +32,36 @@ pub trait Cluster: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(error)))
     }
 
-    /// Tells the owners of a function, where the cluster has a place for that, what they have to do.
+    /// Reports a problem that the function's owner must fix, if the cluster supports such reports.
     fn report_attention(&self, _function: &FunctionId, _text: &str) {}
 }
 
 /// A change of a function's replicas.
 #[derive(Clone, Debug)]
 pub struct Scaling {
+    /// Function to scale.
     pub function: FunctionId,
     /// The requested replicas that the decision was based on.
     pub from: u32,
+    /// New replica count.
     pub to: u32,
-    /// For people.
+    /// Human-readable reason for the change.
     pub reason: String,
 }
 
+/// The reason why a function was not scaled.
 #[derive(Debug, thiserror::Error)]
 pub enum ScaleError {
+    /// The cluster does not support scaling.
     #[error("this cluster cannot scale: its functions are a fixed list")]
     Unsupported,
+    /// The function does not exist.
     #[error("no function {0} in this cluster")]
     Unknown(FunctionId),
-    /// Another client has changed them since; the table will show it.
-    #[error("its replicas were changed since this was decided")]
+    /// Another client changed the replicas after the decision; the table will reflect that.
+    #[error("the replica count changed after the scaling decision")]
     Outdated,
+    /// The scale request failed, for this reason.
     #[error("scaling refused: {0}")]
     Refused(String),
 }

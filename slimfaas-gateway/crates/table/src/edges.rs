@@ -1,6 +1,6 @@
-//! Who calls a function, counted on this node.
+//! The edges of the call graph: requests per caller and function, counted on this gateway.
 //!
-//! Counts belong to the function. A connection keeps the ones that it used last, so that most requests take no lock.
+//! The function owns the counters. A connection caches the ones that it used last, so that most requests take no lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::Tick;
 
-/// Pairs of a caller and a function, of all functions together.
+/// Maximum number of tracked caller-function pairs.
 pub(crate) const PAIRS_MAX: u32 = 4096;
 
-/// Callers of one function, so that it leaves room for others.
+/// Maximum number of tracked callers per function, so that one function cannot exhaust the pairs.
 const CALLERS_MAX: usize = 256;
 
-/// A caller that has been silent for so long gives its place to a new one: each run of a job may have a name of its own.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
+/// Idle time after which a caller may be evicted for a new one. Each run of a job may have a name of its own.
+const EVICT_AFTER: Duration = Duration::from_secs(3600);
 
 /// Requests of one caller to one function.
 #[derive(Debug, Default)]
@@ -28,25 +28,32 @@ pub struct CallCounts {
     last: AtomicU64,
 }
 
+/// The request totals of one caller at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Calls {
+    /// Origin of the requests.
     pub source: CallSource,
+    /// Total requests.
     pub calls: u64,
-    /// With a status of 500 or more.
+    /// Requests that ended with status 500 or above.
     pub errors: u64,
+    /// Time of the latest request.
     pub last: Tick,
 }
 
+/// The origin that requests are attributed to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallSource {
-    /// Not a workload of the cluster, or not known.
+    /// An external or unidentified caller.
     Outside,
+    /// A workload in the cluster.
     Workload(FunctionId),
-    /// Workloads above the limits.
+    /// All workloads that exceed the tracking limits.
     Others,
 }
 
 impl CallCounts {
+    /// Counts one request with its response status.
     pub fn count(&self, status: u16, at: Tick) {
         self.calls.fetch_add(1, Ordering::Relaxed);
         if status >= 500 {
@@ -71,6 +78,7 @@ impl CallCounts {
 /// The callers of one function.
 #[derive(Default)]
 pub struct Callers {
+    /// Requests from external or unidentified callers.
     pub outside: CallCounts,
     others: Arc<CallCounts>,
     workloads: Mutex<BTreeMap<FunctionId, Arc<CallCounts>>>,
@@ -79,13 +87,14 @@ pub struct Callers {
 }
 
 impl Callers {
+    /// Creates an empty set. `pairs` counts the tracked callers of all functions.
     pub fn new(pairs: &Arc<AtomicU32>) -> Self {
         let mut callers = Self::default();
         callers.pairs = Arc::clone(pairs);
         callers
     }
 
-    /// The counts of a workload; those of all others together if there are too many.
+    /// Returns the counters of a workload, or the shared overflow counters if too many callers are tracked.
     pub fn workload(&self, caller: &FunctionId, now: Tick) -> Arc<CallCounts> {
         let mut workloads = self.workloads.lock();
         if let Some(counts) = workloads.get(caller) {
@@ -94,7 +103,7 @@ impl Callers {
         if workloads.len() >= CALLERS_MAX || self.pairs.load(Ordering::Relaxed) >= PAIRS_MAX {
             // Counts that a connection holds are in use.
             let is_free = |counts: &Arc<CallCounts>| Arc::strong_count(counts) == 1;
-            let is_old = |counts: &Arc<CallCounts>| counts.last().until(now) >= FORGOTTEN_AFTER;
+            let is_old = |counts: &Arc<CallCounts>| counts.last().until(now) >= EVICT_AFTER;
             let old = workloads.iter().find(|(_, counts)| is_free(counts) && is_old(counts));
             let Some(old) = old.map(|(caller, _)| caller.clone()) else { return Arc::clone(&self.others) };
             workloads.remove(&old);
@@ -106,7 +115,7 @@ impl Callers {
         counts
     }
 
-    /// Everyone who has called since the process started.
+    /// Returns the totals of all tracked callers since the process started.
     pub fn read(&self) -> Vec<Calls> {
         let workloads = self.workloads.lock();
         let named = workloads.iter().filter_map(|(caller, counts)| counts.read(CallSource::Workload(caller.clone())));
@@ -114,7 +123,7 @@ impl Callers {
         outside.into_iter().chain(named).chain(self.others.read(CallSource::Others)).collect()
     }
 
-    /// The workload that called at this tick, if it was the last caller.
+    /// Returns the workload that called at this tick, if it was the last caller.
     pub fn caller_at(&self, tick: Tick) -> Option<FunctionId> {
         if self.outside.last() >= tick {
             return None;
@@ -179,11 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn silent_caller_gives_its_place_to_a_new_one() {
+    fn evicts_an_idle_caller_for_a_new_one() {
         let callers = Callers::default();
         let in_use = callers.workload(&id(0), Tick(1));
         (1..CALLERS_MAX).for_each(|number| callers.workload(&id(number), Tick(1)).count(200, Tick(1)));
-        let later = Tick(1) + FORGOTTEN_AFTER;
+        let later = Tick(1) + EVICT_AFTER;
         callers.workload(&id(9999), later).count(200, later);
         in_use.count(200, later);
         let sources: Vec<CallSource> = callers.read().into_iter().map(|calls| calls.source).collect();

@@ -1,4 +1,4 @@
-//! Which pods of a function are frozen, as the agents of their nodes report.
+//! Tracks which pods of a function are frozen, from the reports of node agents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,30 +11,32 @@ use slimfaas_runtime::clock::Tick;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use crate::view::Pod;
+use crate::pod::Pod;
 
-/// Agents report every few seconds. An agent that is updated is silent for less than this.
-const REPORTS_HOLD: Duration = Duration::from_secs(60);
+/// Lifetime of a report. Agents report every few seconds, and an agent upgrade takes less than this.
+const REPORT_TTL: Duration = Duration::from_secs(60);
 
 const KEEP: u8 = MayFreeze::Keep as u8;
 const NO: u8 = MayFreeze::No as u8;
 
+/// The freezing decision for one function, and the reported states of its pods.
 #[derive(Default)]
 pub struct Freezing {
-    /// A [`MayFreeze`]. Only `scaler` changes it.
+    /// A [`MayFreeze`]. Only the scaler changes it.
     may_freeze: AtomicU8,
     changed: Notify,
-    pods: Mutex<BTreeMap<Arc<str>, Reported>>,
+    pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
     /// Pods without a report, and since when.
     silent: Mutex<BTreeMap<Arc<str>, Tick>>,
 }
 
-struct Reported {
+struct FreezeReport {
     at: Tick,
     state: FreezeState,
 }
 
 impl Freezing {
+    /// Returns the scaler's current decision.
     pub fn may_freeze(&self) -> MayFreeze {
         match self.may_freeze.load(Ordering::Relaxed) {
             KEEP => MayFreeze::Keep,
@@ -43,13 +45,14 @@ impl Freezing {
         }
     }
 
+    /// Sets the scaler's decision, and notifies waiters if it changed.
     pub fn allow(&self, may_freeze: MayFreeze) {
         if self.may_freeze.swap(may_freeze as u8, Ordering::Relaxed) == may_freeze as u8 {
             return;
         }
         self.changed.notify_waiters();
         if may_freeze == MayFreeze::No {
-            // They are being thawed; their agents say so a moment later.
+            // The pods are being thawed; their agents confirm that shortly.
             self.pods
                 .lock()
                 .values_mut()
@@ -63,22 +66,22 @@ impl Freezing {
         self.changed.notified()
     }
 
-    /// Returns whether the pod's state is new.
+    /// Records an agent's report, and returns whether the pod's state changed.
     pub fn report(&self, pod: &str, state: FreezeState, now: Tick) -> bool {
         let mut pods = self.pods.lock();
-        pods.retain(|_, reported| reported.at.until(now) < REPORTS_HOLD);
+        pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
         let is_new = pods.get(pod).is_none_or(|known| known.state != state);
-        pods.insert(pod.into(), Reported { at: now, state });
+        pods.insert(pod.into(), FreezeReport { at: now, state });
         is_new
     }
 
-    /// Whether the next call thaws this pod. Costs one load of an atomic while the function is in use.
+    /// Returns whether the next call thaws this pod. Costs one load of an atomic while the function is in use.
     pub fn is_frozen(&self, pod: &str, now: Tick) -> bool {
-        let holds = |reported: &Reported| reported.state.is_frozen() && reported.at.until(now) < REPORTS_HOLD;
+        let holds = |reported: &FreezeReport| reported.state.is_frozen() && reported.at.until(now) < REPORT_TTL;
         self.may_freeze() != MayFreeze::No && self.pods.lock().get(pod).is_some_and(holds)
     }
 
-    /// The pod has answered a call. Its agent says so a moment later.
+    /// Marks a pod that has responded as thawed, ahead of its agent's report.
     pub fn thawed(&self, pod: &str) {
         if let Some(reported) = self.pods.lock().get_mut(pod)
             && reported.state.is_frozen()
@@ -87,14 +90,15 @@ impl Freezing {
         }
     }
 
+    /// Summarizes the reports on the ready pods among `pods`.
     pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
         let (reports, mut silent) = (self.pods.lock(), self.silent.lock());
         let mut read = FrozenPods::default();
         silent.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
         for pod in pods.iter().filter(|pod| pod.is_ready()) {
-            match reports.get(&pod.name).filter(|reported| reported.at.until(now) < REPORTS_HOLD) {
-                Some(Reported { state: FreezeState::Unfit(reason), .. }) => read.obstacle = Some(reason.clone()),
-                Some(Reported { state, .. }) => read.frozen += u32::from(state.is_frozen()),
+            match reports.get(&pod.name).filter(|reported| reported.at.until(now) < REPORT_TTL) {
+                Some(FreezeReport { state: FreezeState::Unfit(reason), .. }) => read.obstacle = Some(reason.clone()),
+                Some(FreezeReport { state, .. }) => read.frozen += u32::from(state.is_frozen()),
                 None => {
                     let since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
                     let is_new = since.until(now) < REPORT_GRACE;
@@ -112,7 +116,7 @@ impl Freezing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::PodState;
+    use crate::pod::PodState;
 
     fn pod(name: &str) -> Pod {
         Pod { name: name.into(), address: None, base_path: None, state: PodState::Ready, message: None }

@@ -1,17 +1,27 @@
-//! The current functions. Clusters write them; everything else reads them without locks.
+//! The table of current functions. A cluster writes it; all other components read it without locks.
 //!
-//! A change costs time in proportion to the functions that changed: readers that follow the table ask for the ids with
+//! A change costs time in proportion to the functions that changed: readers that follow the table get their ids from
 //! [`Table::changed_since`].
-#![warn(missing_docs, clippy::missing_errors_doc)]
+//!
+//! Read [`Table`] first, then:
+//!
+//! - [`view`] and [`pod`]: the immutable state that readers see;
+//! - [`activity`], [`edges`] and [`start`]: the counters that outlive views;
+//! - [`permits`] and [`deliveries`]: concurrency limits;
+//! - [`cluster`] and [`wake`]: the traits that orchestrators and the scaler implement;
+//! - [`probe`]: readiness and health probes.
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
 pub mod cluster;
+pub mod deliveries;
 pub mod edges;
 mod freezing;
-pub mod places;
+pub mod permits;
+pub mod pod;
 pub mod probe;
 pub mod start;
-pub mod turns;
+mod transfer;
 pub mod view;
 pub mod wake;
 mod work;
@@ -34,52 +44,64 @@ use slimfaas_runtime::clock::Instant;
 use tokio::sync::{Notify, watch};
 
 use crate::activity::Live;
-use crate::places::{Division, Gateways};
+use crate::permits::Gateways;
+use crate::pod::Pod;
 use crate::start::StartPhase;
-use crate::view::{Endpoint, Function, Pod, View};
+use crate::transfer::Allocation;
+use crate::view::{Endpoint, Function, View};
 
-/// Ids of changed functions that are kept for readers; a reader that is further behind reads the whole view.
+/// Length of the change history. A reader that is further behind reads the whole view.
 const CHANGES_KEPT: usize = 1024;
 
-/// Everything that a cluster knows of one function.
+/// The state of one function, as a cluster reports it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunctionReport {
+    /// Namespace and name of the function.
     pub id: FunctionId,
+    /// Kind of the function's workload.
     pub kind: WorkloadKind,
+    /// Configuration parsed from the annotations.
     pub spec: Arc<FunctionSpec>,
+    /// Configuration errors to show in the status.
     pub problems: Arc<[Problem]>,
-    /// Of the container that serves; locally the command.
+    /// Image of the serving container; in local mode, the command.
     pub image: Option<Arc<str>>,
+    /// Desired replica count of the workload.
     pub replicas_requested: u32,
+    /// External autoscaler that also sets the replicas.
     pub autoscaler: Option<Arc<Autoscaler>>,
+    /// All pods, ready or not.
     pub pods: Vec<Pod>,
 }
 
 /// Identifies the caller of an accepted connection by its addresses, for connections without an identity tag. May take
 /// milliseconds, so it is only asked when the answer matters.
 pub trait CallerIndex: Send + Sync + 'static {
+    /// Identifies the caller of the connection from `peer` to `local`.
     fn identify(&self, peer: SocketAddr, local: SocketAddr) -> BoxFuture<'_, Caller>;
 
-    /// The same where the answer needs no waiting; `None`: it does.
+    /// Identifies the caller without waiting, or returns `None` if [`Self::identify`] is required.
     fn identify_now(&self, _peer: SocketAddr) -> Option<Caller> {
         None
     }
 }
 
-/// Finds a caller by the identity that the kernel has proven. Never waits: it is asked for every request of a private
+/// Maps identities that the kernel has authenticated to callers. Must not block: it runs for every request to a private
 /// path.
 pub trait IdentityIndex: Send + Sync + 'static {
+    /// Returns the caller with this identity, or [`Caller::Outside`] if it is unknown.
     fn caller(&self, identity: u32) -> Caller;
 }
 
+/// The current functions, published as immutable [`View`]s.
 pub struct Table {
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
     /// Number of changes so far.
     generation: watch::Sender<u64>,
-    /// Notified when a quiet function is called.
-    news: Arc<Notify>,
-    /// Limits on parallel calls are shared with other gateways.
+    /// Signals a call to an idle function.
+    first_call: Arc<Notify>,
+    /// Concurrency limits are shared with peers.
     shares_limits: AtomicBool,
     short: Mutex<BTreeSet<FunctionId>>,
     shortage: Notify,
@@ -91,7 +113,7 @@ struct Entries {
     changed: VecDeque<FunctionId>,
     /// Pairs of a caller and a function that are counted.
     pairs: Arc<AtomicU32>,
-    division: Division,
+    allocation: Allocation,
 }
 
 struct Entry {
@@ -101,48 +123,48 @@ struct Entry {
 }
 
 impl Table {
-    /// `own_namespace`: its functions are reached without naming the namespace.
+    /// Creates an empty table. Functions in `own_namespace` are routed without a namespace suffix.
     pub fn new(own_namespace: &str) -> Arc<Self> {
         let (functions, changed, pairs) = Default::default();
         Arc::new(Self {
-            entries: Mutex::new(Entries { functions, changed, pairs, division: Division::sole() }),
+            entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole() }),
             view: ArcSwap::from_pointee(View::new(own_namespace)),
             generation: watch::Sender::new(0),
-            news: Arc::default(),
+            first_call: Arc::default(),
             shares_limits: AtomicBool::new(false),
             short: Mutex::default(),
             shortage: Notify::new(),
         })
     }
 
-    /// Limits on parallel calls hold over these gateways together from now on. Where this one's part grows, others may be
-    /// using the places: `concurrency_limit` gets them.
+    /// Divides the concurrency limits among `gateways`. If this gateway's share grows, the new permits are unusable
+    /// until they are reclaimed, because peers may still hold them.
     pub fn share_limits(&self, gateways: Gateways) {
         self.shares_limits.store(gateways.names().len() > 1, Ordering::Relaxed);
         let mut entries = self.entries.lock();
-        entries.division = Division { gateways, is_agreed: false };
+        entries.allocation = Allocation { gateways, is_agreed: false };
         let view = self.view();
-        view.iter().filter(|function| function.is_limited()).for_each(|function| entries.division.apply(function));
+        view.iter().filter(|function| function.is_limited()).for_each(|function| entries.allocation.apply(function));
     }
 
-    /// The gateways that share the limits.
+    /// Returns the gateways that share the limits.
     pub fn gateways(&self) -> Gateways {
-        self.entries.lock().division.gateways.clone()
+        self.entries.lock().allocation.gateways.clone()
     }
 
-    /// `None`: other gateways share the limits.
+    /// Runs `act` with the table locked. Returns `None` instead if `gateways` is no longer the set that shares limits.
     pub fn while_shared_by<T>(&self, gateways: &Gateways, act: impl FnOnce() -> T) -> Option<T> {
         let entries = self.entries.lock();
-        (entries.division.gateways == *gateways).then(act)
+        (entries.allocation.gateways == *gateways).then(act)
     }
 
-    /// All of these gateways share the limits with exactly each other.
+    /// Records that all of `gateways` agree on the set that shares limits.
     pub fn agree(&self, gateways: &Gateways) {
-        let division = &mut self.entries.lock().division;
-        division.is_agreed = division.gateways == *gateways;
+        let allocation = &mut self.entries.lock().allocation;
+        allocation.is_agreed = allocation.gateways == *gateways;
     }
 
-    /// A call waits for a place of the function.
+    /// Reports that a request is waiting for a permit of the function.
     pub fn note_shortage(&self, function: &Function) {
         if self.shares_limits.load(Ordering::Relaxed) && function.is_limited() {
             self.short.lock().insert(function.id.clone());
@@ -150,7 +172,7 @@ impl Table {
         }
     }
 
-    /// Waits until calls wait for places, and returns the functions.
+    /// Waits for permit shortages and returns the affected functions.
     pub async fn shortages(&self) -> BTreeSet<FunctionId> {
         loop {
             let short = std::mem::take(&mut *self.short.lock());
@@ -161,18 +183,18 @@ impl Table {
         }
     }
 
-    /// The current view; hold it for one decision, not across waits.
+    /// Returns the current view; hold it for one decision, not across waits.
     pub fn view(&self) -> arc_swap::Guard<Arc<View>> {
         self.view.load()
     }
 
-    /// Reports that functions have changed; [`Self::changed_since`] returns which.
+    /// Subscribes to changes; [`Self::changed_since`] returns the affected functions.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 
-    /// Functions that were inserted, changed or removed since `generation`, which becomes the current one. `None`: too
-    /// many, so all may have changed. Read the view afterwards.
+    /// Returns the functions inserted, changed or removed since `generation`, and advances it. `None` means that the
+    /// history is too short, so any function may have changed. Read the view afterwards.
     pub fn changed_since(&self, generation: &mut u64) -> Option<BTreeSet<FunctionId>> {
         let entries = self.entries.lock();
         let current = *self.generation.borrow();
@@ -181,9 +203,9 @@ impl Table {
         Some(entries.changed.range(first..).cloned().collect())
     }
 
-    /// Notified when a function is called on this node after [`Live::await_news`].
-    pub fn news(&self) -> Arc<Notify> {
-        Arc::clone(&self.news)
+    /// Returns the signal that fires when a function is called on this gateway after [`Live::await_first_call`].
+    pub fn first_call(&self) -> Arc<Notify> {
+        Arc::clone(&self.first_call)
     }
 
     /// Inserts or replaces one function.
@@ -210,12 +232,12 @@ impl Table {
                     known
                 }
                 btree_map::Entry::Vacant(vacant) => {
-                    let live = Arc::new(Live::new(Arc::clone(&self.news), &pairs));
+                    let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
                     vacant.insert(Entry { report, live, endpoints: HashMap::new() })
                 }
             };
-            let function = entry.reading(&mut retired);
-            entries.division.apply(&function);
+            let function = entry.build_function(&mut retired);
+            entries.allocation.apply(&function);
             changed.push(Arc::new(function));
         }
         let gone: Vec<Entry> = removed.iter().filter_map(|id| entries.functions.remove(id)).collect();
@@ -236,7 +258,7 @@ impl Table {
         lives.iter().for_each(|live| live.wake_waiters());
     }
 
-    /// Records that a function's start has reached a step.
+    /// Records that a function's cold start has reached a phase.
     pub fn note_start(&self, id: &FunctionId, phase: StartPhase, at: Instant) {
         if let Some(function) = self.view().function(id).filter(|function| function.endpoints.is_empty()) {
             function.live.start.reach(phase, at);
@@ -245,8 +267,9 @@ impl Table {
 }
 
 impl Entry {
-    /// Endpoints keep their identity (and their counters) for as long as the same pod is reached in the same way.
-    fn reading(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
+    /// Builds the function for a new view. Endpoints keep their identity (and their counters) for as long as the same
+    /// pod is reached in the same way.
+    fn build_function(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
         let mut kept: HashMap<Arc<str>, Arc<Endpoint>> = HashMap::new();
         let mut ready: Vec<Arc<Endpoint>> = Vec::new();
         for pod in &self.report.pods {

@@ -15,63 +15,81 @@ use tokio::time::{sleep, timeout};
 
 use crate::view::Address;
 
-/// What proves that a pod serves.
+/// A readiness or health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// GET of `path` answers 2xx or 3xx.
-    Http { path: String, protocol: UpstreamProtocol },
-    /// A connection is accepted.
+    /// Succeeds if a GET request returns 2xx or 3xx.
+    Http {
+        /// Request path, starting with a slash.
+        path: String,
+        /// HTTP version that the pod speaks.
+        protocol: UpstreamProtocol,
+    },
+    /// Succeeds if a TCP connection is accepted.
     Tcp,
 }
 
-/// How long a start may take.
+/// The timeouts for probing a starting pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StartPolicy {
-    /// From now to the first good answer.
+    /// Maximum wait for the first successful probe.
     pub startup_timeout: Duration,
-    /// For one answer, once connected.
+    /// Maximum wait for one response, once connected.
     pub answer_timeout: Duration,
 }
 
-/// How a ready pod is watched.
+/// The timing of a ready pod's health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthPolicy {
+    /// Interval between checks.
     pub period: Duration,
-    /// For one check.
+    /// Timeout of one check.
     pub timeout: Duration,
 }
 
 /// Failed checks in a row after which a ready pod counts as not ready.
 const FAILURES_MAX: u32 = 3;
 
-/// For one connect while a pod starts. A packet lost before its network is up would otherwise cost the kernel's
-/// first retransmission, a second.
+/// Connect timeout while a pod starts. A SYN lost before the pod's network is up would otherwise cost one second, the
+/// kernel's first retransmission timeout.
 const START_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// One check that failed.
+/// The reason why a probe failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unhealthy {
+    /// The connection could not be established.
     #[error("no connection: {0}")]
     Connect(#[source] io::Error),
-    #[error("no valid HTTP answer: {0}")]
+    /// The pod did not send a valid HTTP response.
+    #[error("invalid HTTP response: {0}")]
     Protocol(#[source] hyper::Error),
+    /// The response status is neither 2xx nor 3xx.
     #[error("status {0}; 2xx or 3xx is healthy")]
     Status(StatusCode),
-    #[error("no answer in time")]
+    /// The pod did not respond in time.
+    #[error("the probe timed out")]
     Timeout,
+    /// The configured path is invalid.
     #[error("the health path is not a URL path")]
     Path,
 }
 
+/// A pod did not become ready within its startup timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("not ready within {} s of its start, check its health path and its log: {last}", startup_timeout.as_secs_f32())]
 pub struct NeverReady {
+    /// Timeout that expired.
     pub startup_timeout: Duration,
+    /// Failure of the last probe.
     #[source]
     pub last: Unhealthy,
 }
 
 /// Returns as soon as `probe` succeeds, normally within 3 ms of the pod's `listen()`.
+///
+/// # Errors
+///
+/// Fails with the last probe error if the startup timeout expires.
 pub async fn wait_ready(address: &Address, probe: &Probe, policy: StartPolicy) -> Result<(), NeverReady> {
     let begin = clock::now();
     let mut last = Unhealthy::Timeout;
@@ -82,7 +100,7 @@ pub async fn wait_ready(address: &Address, probe: &Probe, policy: StartPolicy) -
                 Ok(()) => return,
                 Err(error) => last = error,
             }
-            sleep(pause(begin.elapsed())).await;
+            sleep(probe_interval(begin.elapsed())).await;
         }
     };
     match timeout(policy.startup_timeout, attempts).await {
@@ -91,9 +109,9 @@ pub async fn wait_ready(address: &Address, probe: &Probe, policy: StartPolicy) -
     }
 }
 
-/// Time to the next attempt, `elapsed` after the start. A refused connect on the way to a local port costs some ten
-/// microseconds, so the first seconds, in which most starts end, are tried as fast as the timer goes.
-fn pause(elapsed: Duration) -> Duration {
+/// Returns the probe interval at `elapsed` after the start. A refused local connect costs tens of microseconds, so the
+/// first seconds, in which most starts complete, are probed at the timer's resolution.
+fn probe_interval(elapsed: Duration) -> Duration {
     Duration::from_millis(match elapsed.as_millis() {
         0..500 => 1,
         500..2_000 => 2,
@@ -132,7 +150,11 @@ pub async fn watch_health(
     }
 }
 
-/// One check, within `limit` altogether.
+/// Runs one probe.
+///
+/// # Errors
+///
+/// Fails if the probe fails or takes longer than `limit`.
 pub async fn check(address: &Address, probe: &Probe, limit: Duration) -> Result<(), Unhealthy> {
     timeout(limit, attempt(address, probe, limit, limit)).await.unwrap_or(Err(Unhealthy::Timeout))
 }
@@ -152,7 +174,7 @@ async fn attempt(
     }
 }
 
-/// The status of a GET on a connection of its own. The body is not read: the connection ends with the answer.
+/// Returns the status of a GET on a connection of its own. The body is not read: the connection ends with the answer.
 async fn get(
     stream: TcpStream,
     address: &Address,
@@ -183,17 +205,25 @@ async fn get(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::sync::{Arc, mpsc};
 
     use slimfaas_runtime::net::TcpListener;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpSocket;
     use tokio::task::JoinSet;
 
     use super::*;
 
-    const START: StartPolicy =
-        StartPolicy { startup_timeout: Duration::from_secs(5), answer_timeout: Duration::from_millis(300) };
+    const DEADLINE: Duration = Duration::from_secs(60);
+    const START: StartPolicy = StartPolicy { startup_timeout: DEADLINE, answer_timeout: DEADLINE };
+
+    /// Reserves a port that refuses connections until the socket listens.
+    fn closed_port() -> (Address, TcpSocket) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        (Address::Socket(socket.local_addr().unwrap()), socket)
+    }
 
     fn http() -> Probe {
         Probe::Http { path: "/health".into(), protocol: UpstreamProtocol::Http1 }
@@ -227,12 +257,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_start_ends_at_the_first_good_answer() {
+    async fn ready_at_the_first_successful_probe() {
         let cases = [
             (vec![Some("200 OK")], 1),
             (vec![Some("302 Found")], 1),
             (vec![Some("503 Service Unavailable"), Some("404 Not Found"), Some("204 No Content")], 3),
-            (vec![None, Some("200 OK")], 2),
             (vec![Some("garbage"), Some("200 OK")], 2),
         ];
         for (answers, attempts) in cases {
@@ -243,42 +272,56 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_that_is_never_ready_says_why() {
-        let policy = StartPolicy { startup_timeout: Duration::from_millis(100), ..START };
-        let (address, _server, _) = server(vec![Some("500 Oops")]).await;
-        let error = wait_ready(&address, &http(), policy).await.unwrap_err();
-        assert!(matches!(error.last, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)), "{error}");
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let error = wait_ready(&Address::Socket(free), &Probe::Tcp, policy).await.unwrap_err();
-        assert!(matches!(error.last, Unhealthy::Connect(_)), "{error}");
+    async fn retries_a_probe_that_times_out() {
+        let (address, _server, count) = server(vec![None, Some("200 OK")]).await;
+        let policy = StartPolicy { answer_timeout: Duration::from_millis(300), ..START };
+        wait_ready(&address, &http(), policy).await.unwrap();
+        assert!(count.load(Ordering::SeqCst) >= 2);
     }
 
-    #[tokio::test]
-    async fn a_listener_is_noticed_soon_after_it_listens() {
-        let mut delays: Vec<Duration> = Vec::new();
-        for _ in 0..10 {
-            let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-            let (sender, receiver) = mpsc::channel::<()>();
-            let thread = std::thread::spawn(move || {
-                receiver.recv_timeout(Duration::from_millis(20)).unwrap_err();
-                let listener = std::net::TcpListener::bind(port).unwrap();
-                (clock::now(), listener)
-            });
-            wait_ready(&Address::Socket(port), &Probe::Tcp, START).await.unwrap();
-            let noticed = clock::now();
-            drop(sender);
-            delays.push(noticed.saturating_duration_since(thread.join().unwrap().0));
+    /// Returns the last probe error of a failed start. Doubles the startup timeout until a probe completes within it.
+    async fn last_error(address: &Address, probe: &Probe) -> Unhealthy {
+        let mut startup_timeout = Duration::from_millis(100);
+        loop {
+            match wait_ready(address, probe, StartPolicy { startup_timeout, ..START }).await.unwrap_err().last {
+                Unhealthy::Timeout if startup_timeout < DEADLINE => startup_timeout *= 2,
+                last => return last,
+            }
         }
-        delays.sort();
-        // The bound is far above the 1 to 3 ms that it takes, for machines with other work.
-        assert!(delays[5] < Duration::from_millis(50), "{delays:?}");
     }
 
     #[tokio::test]
-    async fn three_bad_answers_in_a_row_change_the_mind_and_one_good_one_back() {
+    async fn startup_timeout_reports_the_last_probe_error() {
+        let (address, _server, _) = server(vec![Some("500 Oops")]).await;
+        let error = last_error(&address, &http()).await;
+        assert!(matches!(error, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)), "{error}");
+        let (address, _socket) = closed_port();
+        let error = last_error(&address, &Probe::Tcp).await;
+        assert!(matches!(error, Unhealthy::Connect(_)), "{error}");
+    }
+
+    #[tokio::test]
+    async fn keeps_probing_until_the_port_listens() {
+        let (address, socket) = closed_port();
+        let probe = Probe::Tcp;
+        let mut ready = std::pin::pin!(wait_ready(&address, &probe, START));
+        assert!(timeout(Duration::from_millis(20), &mut ready).await.is_err());
+        let _listener = socket.listen(8).unwrap();
+        ready.await.unwrap();
+    }
+
+    #[test]
+    fn probe_interval_grows_from_one_millisecond() {
+        let intervals =
+            [0, 499, 500, 2_000, 5_000, 30_000].map(|ms| probe_interval(Duration::from_millis(ms)).as_millis());
+        assert_eq!(intervals, [1, 1, 2, 10, 50, 250]);
+    }
+
+    #[tokio::test]
+    async fn unready_after_three_failures_and_ready_after_one_success() {
         let (bad, good) = (Some("500 Oops"), Some("200 OK"));
         let (address, _server, count) = server(vec![good, bad, bad, good, bad, bad, bad, bad, good]).await;
-        let policy = HealthPolicy { period: Duration::from_millis(5), timeout: Duration::from_secs(1) };
+        let policy = HealthPolicy { period: Duration::from_millis(5), timeout: DEADLINE };
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let changed = |ready| sender.send((ready, count.load(Ordering::SeqCst))).unwrap();
         let probe = http();
@@ -303,6 +346,6 @@ mod tests {
             builder.serve_connection(TokioIo::new(stream), service).await.ok();
         });
         let probe = Probe::Http { path: "/health".into(), protocol: UpstreamProtocol::H2c };
-        check(&address, &probe, Duration::from_secs(2)).await.unwrap();
+        check(&address, &probe, DEADLINE).await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Where the time of a function's start goes: each step is recorded when it is seen, and read once a call was
+//! Cold start timing. Each phase is recorded when it is observed, and the breakdown is read once a request is
 //! forwarded.
 
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use slimfaas_runtime::clock::Instant;
 
-/// Steps from a decision to a replica that serves, in their order.
+/// The phases from a scaling decision to a serving replica, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartPhase {
     /// The cluster is asked for replicas.
@@ -23,12 +23,12 @@ pub enum StartPhase {
 
 const PHASES: usize = 5;
 
-/// When a function's present or last start reached each step.
+/// The times at which a function's current or latest cold start reached each phase.
 #[derive(Default)]
 pub struct StartTrace(Mutex<[Option<Instant>; PHASES]>);
 
 impl StartTrace {
-    /// Records a step, and with it all steps between it and the request; the first time of each counts.
+    /// Records a phase and the earlier ones that it implies. The first time recorded for a phase is kept.
     pub fn reach(&self, phase: StartPhase, at: Instant) {
         let mut marks = self.0.lock();
         let first = match phase {
@@ -45,7 +45,7 @@ impl StartTrace {
         }
     }
 
-    /// The last step that the present start has reached.
+    /// Returns the latest phase that the current start has reached.
     pub fn reached(&self) -> Option<StartPhase> {
         const ALL: [StartPhase; PHASES] = [
             StartPhase::Requested,
@@ -58,12 +58,13 @@ impl StartTrace {
         ALL.into_iter().zip(*marks).rfind(|(_, mark)| mark.is_some()).map(|(phase, _)| phase)
     }
 
-    /// The last replica is gone.
+    /// Resets the trace after the last replica is gone.
     pub fn clear(&self) {
         *self.0.lock() = [None; PHASES];
     }
 
-    /// What a call waited for that began at `began` and got its replica at `now`. Steps before `began` cost it nothing.
+    /// Breaks down the wait of a request that arrived at `began` and got a replica at `now`. Phases that ended before
+    /// `began` count as zero.
     pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
         let marks = *self.0.lock();
         let mut reached = began;
@@ -77,19 +78,21 @@ impl StartTrace {
     }
 }
 
-/// The last start that a call has waited for.
+/// The latest cold start that a request waited for.
 #[derive(Default)]
 pub struct LastStart(Mutex<Option<StartReceipt>>);
 
+/// The timing of a completed cold start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct StartReceipt {
-    /// When the call was forwarded, in milliseconds since 1970.
+    /// Time at which the request was forwarded, in Unix milliseconds.
     pub at: u64,
+    /// Wait of the request, by phase.
     pub waited: ColdStart,
 }
 
 impl LastStart {
-    /// Of the calls that wait for the same start, the first one has waited longest and counts.
+    /// Records a cold start. If several requests waited for the same start, the longest wait is kept.
     pub fn record(&self, receipt: StartReceipt) {
         let mut last = self.0.lock();
         let is_same_start = last.is_some_and(|last| receipt.began() < last.at);
@@ -98,6 +101,7 @@ impl LastStart {
         }
     }
 
+    /// Returns the latest cold start, if there was one.
     pub fn read(&self) -> Option<StartReceipt> {
         *self.0.lock()
     }
@@ -109,30 +113,32 @@ impl StartReceipt {
     }
 }
 
-/// What a call waited for, part by part.
+/// The time that a request waited in each phase of a cold start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ColdStart([Duration; PHASES + 1]);
 
 impl ColdStart {
-    /// Until the cluster is asked for replicas, has answered, has scheduled a replica, its process runs, it answers a
-    /// probe, and the call is forwarded to it.
+    /// Names of the phases. They end when, in turn, replicas are requested, the cluster accepts, a replica is
+    /// scheduled, its process runs, it passes a probe, and the request is forwarded.
     pub const PARTS: [&'static str; PHASES + 1] =
         ["decision", "scale", "scheduled", "started", "listening", "forwarded"];
 
+    /// Yields the name and duration of each phase, in order.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
         Self::PARTS.into_iter().zip(self.0)
     }
 
+    /// Returns the total wait.
     pub fn total(&self) -> Duration {
         self.0.iter().sum()
     }
 
-    /// The gateway's own share: everything that waits neither for the cluster nor for the function.
+    /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the function.
     pub fn own(&self) -> Duration {
         self.0[0] + self.0[PHASES]
     }
 
-    /// As `Server-Timing` has it (W3C Server Timing): milliseconds.
+    /// Formats the phases as a `Server-Timing` header value (W3C Server Timing), in milliseconds.
     pub fn server_timing(&self) -> String {
         let mut text = String::with_capacity(160);
         for (name, time) in self.parts().chain([("gateway", self.own())]) {
@@ -191,7 +197,7 @@ mod tests {
         let trace = StartTrace::default();
         trace.reach(StartPhase::Requested, began);
         trace.reach(StartPhase::Listening, began + ms(7));
-        // The cluster's answer was never seen (another node asked): its time is part of the next step.
+        // The cluster's answer was never seen (a peer asked): its time is part of the next step.
         assert_eq!(trace.receipt(began, began + ms(7)).0, [ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]);
         trace.clear();
         assert_eq!(trace.receipt(began, began + ms(9)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]);

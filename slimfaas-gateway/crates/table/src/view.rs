@@ -1,4 +1,4 @@
-//! An immutable reading of all functions, and what it consists of.
+//! An immutable view of all functions and their endpoints.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -14,18 +14,20 @@ use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_runtime::clock::{self, Tick};
 
 use crate::activity::Live;
-use crate::places::Permits;
-use crate::turns::Turns;
+use crate::deliveries::DeliveryLimiter;
+use crate::permits::Permits;
+use crate::pod::Pod;
 
-/// A change copies one shard and the list of shards, so its cost hardly depends on the number of functions.
+/// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly depends on the
+/// number of functions.
 const SHARDS: usize = 256;
 
 /// All functions at one moment. A request reads it once, so every stage sees the same cluster.
 pub struct View {
     own_namespace: Arc<str>,
-    /// By the hash of the function's id.
+    /// Functions, sharded by the hash of their id.
     shards: Vec<Arc<Shard>>,
-    /// In the order of their ids, once a reader has asked for it.
+    /// Functions sorted by id, computed on first use.
     sorted: OnceLock<Vec<Arc<Function>>>,
 }
 
@@ -37,7 +39,7 @@ impl View {
         Self { own_namespace: own_namespace.into(), shards: vec![Arc::default(); SHARDS], sorted: OnceLock::new() }
     }
 
-    /// This view after some functions were inserted or replaced, and then others removed.
+    /// Returns a copy of this view with `functions` inserted or replaced, and then `removed` deleted.
     pub(crate) fn with(&self, functions: Vec<Arc<Function>>, removed: &[FunctionId]) -> Self {
         let mut shards = self.shards.clone();
         for function in functions {
@@ -55,8 +57,8 @@ impl View {
         Self { own_namespace: Arc::clone(&self.own_namespace), shards, sorted: OnceLock::new() }
     }
 
-    /// The function that the text after `/function/` names, exact and case sensitive: `name` in the gateway's own
-    /// namespace, `name.namespace` in any. A function called `a.b` of the own namespace hides `a` of namespace `b`.
+    /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace, `name.namespace` in
+    /// any. A function `a.b` in the own namespace shadows `a` in namespace `b`.
     pub fn route(&self, name: &str) -> Option<&Arc<Function>> {
         self.find(&self.own_namespace, name).or_else(|| {
             // Names may contain dots, namespaces may not.
@@ -65,11 +67,12 @@ impl View {
         })
     }
 
-    /// The name by which [`Self::route`] finds the function.
+    /// Returns the name by which [`Self::route`] finds the function.
     pub fn name_of(&self, id: &FunctionId) -> String {
         if id.namespace == self.own_namespace { id.name.to_string() } else { format!("{}.{}", id.name, id.namespace) }
     }
 
+    /// Looks up a function by id.
     pub fn function(&self, id: &FunctionId) -> Option<&Arc<Function>> {
         self.find(&id.namespace, &id.name)
     }
@@ -82,12 +85,12 @@ impl View {
         self.shards[shard_of(wanted)].iter().find(is_wanted).map(|(_, function)| function)
     }
 
-    /// In no particular order.
+    /// Iterates over all functions in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Function>> {
         self.shards.iter().flat_map(|shard| shard.iter()).map(|(_, function)| function)
     }
 
-    /// In the order of their ids. The first call on a view sorts all functions; use [`Self::iter`] where changes are
+    /// Returns all functions sorted by id. The first call on a view sorts them; use [`Self::iter`] where changes are
     /// frequent.
     pub fn functions(&self) -> &[Arc<Function>] {
         self.sorted.get_or_init(|| {
@@ -110,103 +113,70 @@ fn shard_of(hash: u64) -> usize {
 
 /// A function at one moment.
 pub struct Function {
+    /// Namespace and name of the function.
     pub id: FunctionId,
+    /// Kind of the function's workload.
     pub kind: WorkloadKind,
+    /// Configuration parsed from the annotations.
     pub spec: Arc<FunctionSpec>,
+    /// Configuration errors to show in the status.
     pub problems: Arc<[Problem]>,
-    /// Of the container that serves; locally the command.
+    /// Image of the serving container; in local mode, the command.
     pub image: Option<Arc<str>>,
+    /// Desired replica count of the workload.
     pub replicas_requested: u32,
-    /// Another program that sets the replicas too.
+    /// External autoscaler that also sets the replicas.
     pub autoscaler: Option<Arc<Autoscaler>>,
+    /// All pods, ready or not.
     pub pods: Vec<Pod>,
-    /// Of the ready pods: requests may be sent to them.
+    /// Endpoints of the ready pods.
     pub endpoints: Arc<[Arc<Endpoint>]>,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
 }
 
 impl Function {
+    /// Returns the number of replicas that can serve requests.
     pub fn replicas_ready(&self) -> u32 {
         u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX)
     }
 
+    /// Summarizes the current freezer states of the pods.
     pub fn frozen_pods(&self) -> FrozenPods {
         self.live.freezing.read(&self.pods, Tick::of(clock::now()))
-    }
-}
-
-/// A pod of a function; in a local cluster, a process.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pod {
-    pub name: Arc<str>,
-    /// Where the pod serves, once known.
-    pub address: Option<Address>,
-    /// Prefix of request paths, from the URL template: starts with a slash, does not end with one.
-    pub base_path: Option<Arc<str>>,
-    pub state: PodState,
-    /// Why it has failed or waits, in the cluster's words.
-    pub message: Option<Arc<str>>,
-}
-
-impl Pod {
-    pub fn is_ready(&self) -> bool {
-        self.state == PodState::Ready
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PodState {
-    /// Not started yet, with the reason where it is known (`Unschedulable`, `PortRangeExhausted`).
-    Pending(Option<String>),
-    /// Started, not ready.
-    Starting,
-    Ready,
-    /// Receives no new requests, and finishes running ones.
-    Terminating,
-    /// Waiting or ended with this reason (`CrashLoopBackOff`).
-    Failed(String),
-}
-
-impl PodState {
-    /// Text of the original's status stream (reference §1.12).
-    pub fn as_str(&self) -> &str {
-        match self {
-            Self::Ready => "Running",
-            Self::Starting => "Starting",
-            Self::Terminating => "Terminating",
-            Self::Pending(None) => "Pending",
-            Self::Pending(Some(reason)) | Self::Failed(reason) => reason,
-        }
     }
 }
 
 /// The address of a ready pod, with the number of requests in flight to it from this process.
 #[derive(Debug)]
 pub struct Endpoint {
-    /// Never used again in this process: connection pools are keyed by it.
+    /// Key of the endpoint in connection pools. It is never reused within this process.
     pub id: u64,
+    /// Name of the pod.
     pub pod: Arc<str>,
+    /// Address to connect to.
     pub address: Address,
     /// Prefix of request paths: starts with a slash, does not end with one.
     pub base_path: Option<Arc<str>>,
+    /// HTTP version that the pod speaks.
     pub protocol: UpstreamProtocol,
     /// The `Host` header of requests to it.
     pub authority: HeaderValue,
-    /// Requests that hold a slot; only `proxy::slot` changes it.
+    /// Requests that hold a slot; only the proxy changes it.
     pub in_flight: AtomicU32,
-    /// Of the limit on parallel calls to a pod.
-    pub places: Permits,
-    /// For deliveries of events.
-    pub turns: Turns,
-    /// No longer in the view. Set before a cluster reads `in_flight` to stop the pod, and read after a request has
-    /// incremented `in_flight`: both are sequentially consistent, so one of the two always sees the other.
+    /// This gateway's permits under the per-pod concurrency limit.
+    pub permits: Permits,
+    /// Limiter for event deliveries to this endpoint.
+    pub deliveries: DeliveryLimiter,
+    /// The endpoint has left the view. Set before a cluster reads `in_flight` to stop the pod, and read after a request
+    /// has incremented `in_flight`: both are sequentially consistent, so one of the two always sees the other.
     retired: AtomicBool,
-    /// After a failed connect, other endpoints are preferred until this tick.
+    /// Tick until which other endpoints are preferred, after a failed connect.
     avoided_until: AtomicU64,
 }
 
 impl Endpoint {
+    /// Creates an endpoint with a new id and no permits.
     pub fn new(pod: &Arc<str>, address: Address, base_path: Option<Arc<str>>, protocol: UpstreamProtocol) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let authority = HeaderValue::from_str(&address.to_string())
@@ -219,17 +189,19 @@ impl Endpoint {
             protocol,
             authority,
             in_flight: AtomicU32::new(0),
-            places: Permits::default(),
-            turns: Turns::default(),
+            permits: Permits::default(),
+            deliveries: DeliveryLimiter::default(),
             retired: AtomicBool::new(false),
             avoided_until: AtomicU64::new(0),
         }
     }
 
+    /// Returns the number of requests in flight from this gateway.
     pub fn in_flight(&self) -> u32 {
         self.in_flight.load(Ordering::SeqCst)
     }
 
+    /// Returns whether the endpoint has left the view and must not receive new requests.
     pub fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
@@ -243,6 +215,7 @@ impl Endpoint {
         self.avoided_until.store(tick.0, Ordering::Relaxed);
     }
 
+    /// Returns the tick until which other endpoints are preferred.
     pub fn avoided_until(&self) -> Tick {
         Tick(self.avoided_until.load(Ordering::Relaxed))
     }

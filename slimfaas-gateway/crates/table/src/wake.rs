@@ -6,9 +6,9 @@ use crate::view::Function;
 
 /// Notifies the scaler that functions are needed. Idempotent; does not block.
 pub trait Wake: Send + Sync + 'static {
-    /// A function with replicas was called. Others may have to wake with it (`DependsOn`, waking with any).
+    /// Reports a call to a running function, which may wake others, such as its dependencies.
     fn called(&self, function: &Function, at: Tick);
 
-    /// The function is needed now.
+    /// Requests replicas for a function that is needed now.
     fn wake(&self, function: &Function, at: Tick);
 }

@@ -1,34 +1,35 @@
-//! How much work a function did in its slots, for scaling by demand.
+//! Measures the load of a function, for scaling by demand.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use slimfaas_model::stats::Work;
 use slimfaas_runtime::clock::{self, Tick};
 
-/// More milliseconds than all slots are ever busy; 2¹⁸ calls may be in flight.
+/// Weight of one in-flight call in the packed sum. It exceeds any total of busy milliseconds, and allows 2¹⁸ calls.
 const CALL: u64 = 1 << 46;
 
-/// Two additions for each call.
+/// A lock-free counter of completed calls and their busy time.
 #[derive(Default)]
 pub struct WorkCounter {
     ended: AtomicU64,
-    /// `CALL` less the begin of each call in flight, plus the milliseconds of those that ended. So one load tells how many
-    /// are in flight and for how long they have been.
+    /// Sum of `CALL - start` over in-flight calls, plus the milliseconds of completed calls. One atomic load thus
+    /// yields both the number of in-flight calls and their duration.
     sum: AtomicU64,
 }
 
 impl WorkCounter {
-    /// A call takes a slot.
+    /// Records that a call acquired a slot.
     pub fn begin(&self) {
         self.sum.fetch_add(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
     }
 
-    /// A call releases its slot.
+    /// Records that a call released its slot.
     pub fn end(&self) {
         self.sum.fetch_sub(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
         self.ended.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the totals, including the elapsed time of in-flight calls.
     pub fn read(&self) -> Work {
         let sum = self.sum.load(Ordering::SeqCst);
         // Read later than by any call that `sum` contains, so that no call has a negative duration.
@@ -49,6 +50,8 @@ mod tests {
         let pass = |millis| tokio::time::advance(Duration::from_millis(millis));
         let work = |ended, busy_millis| Work { ended, busy_millis };
         assert_eq!(counter.read(), work(0, 0));
+        // Another test may have set the origin of ticks after this clock was paused.
+        pass(3_600_000).await;
         counter.begin();
         pass(100).await;
         counter.begin();

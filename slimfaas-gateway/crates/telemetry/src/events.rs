@@ -9,28 +9,30 @@ use slimfaas_model::stats::Durations;
 /// The outcome of an event at one of its targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeliveryOutcome {
-    /// Answered with a status below 400.
+    /// The replica responded with a status below 400.
     Delivered,
-    /// Answered with another status, on the last attempt if that status is tried again.
+    /// The replica responded with another status, on the last attempt if that status is retried.
     Refused,
+    /// The delivery timed out.
     TimedOut,
-    /// No connection.
+    /// The connection attempt failed.
     Unreachable,
     /// The connection was closed before a response.
     Failed,
     /// The function had no replica, and is not woken by events.
     Asleep,
-    /// It was woken and did not get ready in time.
+    /// The function was woken but did not become ready in time.
     NotWoken,
     /// The limit of waiting deliveries was reached.
     Overloaded,
     /// The function or the replica was removed meanwhile.
     Gone,
     /// The gateway shut down.
-    Cut,
+    Aborted,
 }
 
 impl DeliveryOutcome {
+    /// All outcomes, in the order of their discriminants.
     pub const ALL: [Self; 10] = [
         Self::Delivered,
         Self::Refused,
@@ -41,10 +43,10 @@ impl DeliveryOutcome {
         Self::NotWoken,
         Self::Overloaded,
         Self::Gone,
-        Self::Cut,
+        Self::Aborted,
     ];
 
-    /// The metric's label, and the text of a report.
+    /// Returns the name that metric labels and delivery reports use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Delivered => "delivered",
@@ -56,16 +58,16 @@ impl DeliveryOutcome {
             Self::NotWoken => "not-woken",
             Self::Overloaded => "overloaded",
             Self::Gone => "gone",
-            Self::Cut => "cut",
+            Self::Aborted => "cut",
         }
     }
 }
 
-/// Events that are counted by their own names. Only those with a subscriber are counted at all, so that publishers
-/// cannot invent series; owners that keep renaming theirs cannot either.
+/// Maximum number of event names with their own series, which bounds the cardinality. Only events with a subscriber are
+/// counted, so publishers cannot create series.
 pub(crate) const NAMES_MAX: usize = 256;
 
-/// The label of all further ones.
+/// The label of all events beyond [`NAMES_MAX`].
 pub(crate) const OTHERS: &str = "(others)";
 
 /// One event's counts.
@@ -76,26 +78,29 @@ pub struct EventCounts {
 }
 
 impl EventCounts {
+    /// Counts one completed delivery.
     pub fn count(&self, outcome: DeliveryOutcome) {
         self.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns how often the event was published.
     pub fn published(&self) -> u64 {
         self.published.load(Ordering::Relaxed)
     }
 
-    /// In the order of [`DeliveryOutcome::ALL`].
+    /// Returns the number of deliveries with each outcome, in the order of [`DeliveryOutcome::ALL`].
     pub fn outcomes(&self) -> impl Iterator<Item = (DeliveryOutcome, u64)> {
         DeliveryOutcome::ALL.into_iter().zip(self.outcomes.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 }
 
-/// Of all events.
+/// Statistics of all events.
 #[derive(Debug, Default)]
 pub struct EventStats {
     events: Mutex<BTreeMap<Arc<str>, Arc<EventCounts>>>,
-    /// From the whole body to the end of a delivery, waiting and all attempts included.
+    /// Durations from receiving the whole body to the end of a delivery, including waits and all attempts.
     pub deliveries: Durations,
+    /// Delivery attempts after the first.
     pub retries: AtomicU64,
     /// Events whose deliveries have not ended.
     pub publishing: AtomicI64,
@@ -104,7 +109,7 @@ pub struct EventStats {
 }
 
 impl EventStats {
-    /// An event has subscribers and a whole body.
+    /// Counts an event that has subscribers and a complete body; returns the counters for its deliveries.
     pub fn published(&self, name: &str) -> Arc<EventCounts> {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let name = if events.contains_key(name) || events.len() < NAMES_MAX { name } else { OTHERS };

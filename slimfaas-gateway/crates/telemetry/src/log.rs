@@ -9,6 +9,7 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::otlp::ExportLayer;
 
+/// An invalid log filter.
 #[derive(Debug, thiserror::Error)]
 #[error("bad log filter {filter:?}: {reason} (an example of a good one: info,access=debug)")]
 pub struct FilterError {
@@ -16,7 +17,10 @@ pub struct FilterError {
     reason: String,
 }
 
-/// Starts logging for the whole process. Once. `is_exported`: also for [`super::otlp::Exporter`].
+/// Installs the process-wide logger; call it once. With `is_exported`, lines also go to [`crate::otlp::Exporter`].
+///
+/// # Errors
+/// Fails if the filter cannot be parsed.
 pub fn start(log: &Log, is_exported: bool) -> Result<(), FilterError> {
     let filter = EnvFilter::builder()
         .parse(&log.filter)

@@ -1,7 +1,6 @@
-//! Every metric of the gateway, declared here and in the files below. Names are those of the original where it has them
-//! (reference §5).
+//! Every metric of the gateway, declared here and in the submodules. Metrics that SlimFaas (.NET) has keep their names.
 //!
-//! The hot path counts in plain atomics (`model::stats`, `table::activity`); two collectors read those at a scrape.
+//! The hot path counts in atomics (`slimfaas_model::stats`, `slimfaas_table::activity`), which are read at a scrape.
 //! Rare events go through OpenTelemetry instruments.
 
 mod asynchronous;
@@ -39,7 +38,7 @@ use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::{Function, View};
 
 use crate::metrics::asynchronous::AsyncCollector;
-pub use crate::metrics::jobs::ShownJobs;
+pub use crate::metrics::jobs::JobMetricsSource;
 use crate::metrics::triggers::TriggerCollector;
 use crate::traffic::{IdentitySource, METHODS, REASONS, TrafficStats, VERDICTS};
 
@@ -51,11 +50,16 @@ pub struct Metrics {
     _provider: SdkMeterProvider,
 }
 
+/// A failure to register metrics.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot set up metrics: {0}")]
 pub struct MetricsError(String);
 
 impl Metrics {
+    /// Creates the registry with the metrics of traffic, functions and scaling.
+    ///
+    /// # Errors
+    /// Fails if the registry rejects a collector.
     pub fn new(table: &Arc<Table>, traffic: &Arc<TrafficStats>) -> Result<Arc<Self>, MetricsError> {
         let registry = Registry::new();
         let failed = |error: &dyn std::error::Error| MetricsError(error.to_string());
@@ -79,13 +83,19 @@ impl Metrics {
         Ok(Arc::new(Self { registry, scale_decisions, _provider: provider }))
     }
 
-    /// Adds the metrics of the store; to be called once.
-    pub fn add_store(&self, stored: Arc<dyn Stored>, stats: Arc<AsyncStats>) -> Result<(), MetricsError> {
+    /// Registers the metrics of the store.
+    ///
+    /// # Errors
+    /// Fails if they are already registered.
+    pub fn add_store(&self, stored: Arc<dyn StoreMetricsSource>, stats: Arc<AsyncStats>) -> Result<(), MetricsError> {
         self.add(StoreCollector { name: named("slimfaas_store")?, stored: Arc::clone(&stored) })?;
         self.add(AsyncCollector { name: named("slimfaas_async")?, stats, stored })
     }
 
-    /// Reports that the store was not opened; instead of [`Metrics::add_store`].
+    /// Registers a gauge that reports a corrupt store; used instead of [`Metrics::add_store`].
+    ///
+    /// # Errors
+    /// Fails if it is already registered.
     pub fn add_corrupt_store(&self) -> Result<(), MetricsError> {
         let text = "1 while asynchronous calls are unavailable because the store's files are corrupt or missing.";
         let failed = |error: prometheus::Error| MetricsError(error.to_string());
@@ -94,7 +104,10 @@ impl Metrics {
         self.add(corrupt)
     }
 
-    /// Adds the metrics of the peer port; to be called once.
+    /// Registers the metrics of the peer port.
+    ///
+    /// # Errors
+    /// Fails if they are already registered.
     pub fn add_peers(&self, stats: &Arc<PeerStats>) -> Result<(), MetricsError> {
         self.add(PeerCollector { name: named("slimfaas_peers")?, stats: Arc::clone(stats) })
     }
@@ -103,12 +116,12 @@ impl Metrics {
         self.registry.register(Box::new(collector)).map_err(|error| MetricsError(error.to_string()))
     }
 
-    /// Everything at this moment. Reads the store, so it may block.
+    /// Collects all metrics. Reads the store, so it may block.
     pub(crate) fn gather(&self) -> Vec<MetricFamily> {
         self.registry.gather()
     }
 
-    /// The Prometheus text format, version 0.0.4.
+    /// Renders all metrics in the Prometheus text format, version 0.0.4.
     pub fn render(&self) -> String {
         TextEncoder::new().encode_to_string(&self.gather()).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to render metrics");
@@ -116,6 +129,7 @@ impl Metrics {
         })
     }
 
+    /// Counts a change of a function's replicas.
     pub fn scale_decided(&self, function: &FunctionId, from: u32, to: u32, reason: &'static str) {
         let direction = if to > from { "up" } else { "down" };
         let labels = [
@@ -153,8 +167,9 @@ impl Collector for TrafficCollector {
         let rejections = reasons.map(|(reason, count)| counter(&[("reason", reason)], count.load(Ordering::Relaxed)));
         let phases = ColdStart::PARTS.into_iter().chain(["gateway"]).zip(&stats.cold_starts);
         let phases = phases.map(|(phase, durations)| histogram(&[("phase", phase)], durations));
-        let proofs = IdentitySource::NAMES.iter().zip(&stats.proofs);
-        let proofs = proofs.map(|(proof, count)| counter(&[("proof", proof)], count.load(Ordering::Relaxed)));
+        let identity_sources = IdentitySource::NAMES.iter().zip(&stats.identity_sources);
+        let identity_sources =
+            identity_sources.map(|(source, count)| counter(&[("proof", source)], count.load(Ordering::Relaxed)));
         let verdicts = VERDICTS.iter().zip(&stats.verdicts);
         let verdicts = verdicts.map(|(verdict, count)| counter(&[("verdict", verdict)], count.load(Ordering::Relaxed)));
         let in_progress = stats.in_progress.load(Ordering::Relaxed);
@@ -163,12 +178,12 @@ impl Collector for TrafficCollector {
             counters("http_requests_received_total", "Requests that have ended.", requests.collect()),
             histograms(
                 "http_request_duration_seconds",
-                "From a request's head to the end of its response.",
+                "Time from a request's head to the end of its response.",
                 vec![histogram(&[], &stats.durations)],
             ),
             histograms(
                 "slimfaas_cold_start_phase_duration_seconds",
-                "What calls waited for that found no ready replica; `gateway` is the gateway's own share.",
+                "Duration of each phase of a cold start; `gateway` is the gateway's own share.",
                 phases.collect(),
             ),
             gauges(
@@ -178,12 +193,12 @@ impl Collector for TrafficCollector {
             ),
             counters(
                 "slimfaas_caller_decisions_total",
-                "Calls that only insiders may make, by what proves who calls: the kernel's word, or the address alone.",
-                proofs.collect(),
+                "Access checks of private calls, by the source of the caller's identity: kernel or address.",
+                identity_sources.collect(),
             ),
             counters(
                 "slimfaas_caller_verdicts_total",
-                "Accepted connections, by what the kernel says of the caller; `no-agent`: nothing on this node.",
+                "Accepted connections, by the kernel's verdict on the caller; `no-agent`: this node has no agent.",
                 verdicts.collect(),
             ),
             gauges("slimfaas_client_connections", "Open connections of clients.", vec![gauge(&[], connections)]),
@@ -194,29 +209,29 @@ impl Collector for TrafficCollector {
             ),
             counters(
                 "slimfaas_clients_gone_total",
-                "Requests whose client went away before the end of the response (logged as 499).",
+                "Requests whose client disconnected before the end of the response (logged as 499).",
                 vec![counter(&[], stats.clients_gone.load(Ordering::Relaxed))],
             ),
             counters(
                 "slimfaas_sync_retries_total",
-                "Further attempts of synchronous calls, as DefaultSync asks for them.",
+                "Retries of synchronous calls, as configured by DefaultSync.",
                 vec![counter(&[], stats.retries.load(Ordering::Relaxed))],
             ),
             counters(
                 "slimfaas_responses_cut_total",
-                "Responses that the function broke off after their head.",
-                vec![counter(&[], stats.responses_cut.load(Ordering::Relaxed))],
+                "Responses that the function aborted after their head.",
+                vec![counter(&[], stats.responses_aborted.load(Ordering::Relaxed))],
             ),
             counters(
                 "slimfaas_responses_not_taken_total",
-                "Responses that were cut because their client took them too slowly.",
-                vec![counter(&[], stats.responses_not_taken.load(Ordering::Relaxed))],
+                "Responses that were aborted because their client read them too slowly.",
+                vec![counter(&[], stats.slow_readers.load(Ordering::Relaxed))],
             ),
         ]
     }
 }
 
-/// The peer port.
+/// Collects the metrics of the peer port.
 struct PeerCollector {
     name: Desc,
     stats: Arc<PeerStats>,
@@ -238,11 +253,11 @@ impl Collector for PeerCollector {
         let served = served.filter(|(_, count)| *count > 0);
         let served = served.map(|(kind, count)| counter(&[("kind", kind.as_str())], count));
         vec![
-            counters("slimfaas_peer_calls_total", "Calls that this node made to others.", calls.collect()),
-            counters("slimfaas_peer_served_total", "Calls that others made to this node.", served.collect()),
+            counters("slimfaas_peer_calls_total", "Calls from this gateway to peers.", calls.collect()),
+            counters("slimfaas_peer_served_total", "Calls from peers to this gateway.", served.collect()),
             counters(
                 "slimfaas_peer_bytes_total",
-                "Bytes on connections between nodes.",
+                "Bytes on peer connections.",
                 vec![
                     counter(&[("direction", "sent")], read(&stats.bytes_sent)),
                     counter(&[("direction", "received")], read(&stats.bytes_received)),
@@ -250,7 +265,7 @@ impl Collector for PeerCollector {
             ),
             gauges(
                 "slimfaas_peer_connections",
-                "Open connections between nodes, by who opened them: this one (outgoing) or the other (incoming).",
+                "Open peer connections, by initiator: this gateway (outgoing) or the peer (incoming).",
                 vec![
                     gauge(&[("direction", "outgoing")], stats.outgoing.load(Ordering::Relaxed)),
                     gauge(&[("direction", "incoming")], stats.incoming.load(Ordering::Relaxed)),
@@ -258,7 +273,7 @@ impl Collector for PeerCollector {
             ),
             counters(
                 "slimfaas_peer_handshakes_failed_total",
-                "Connections that ended before both sides had proven the key.",
+                "Peer connections that ended before both sides had authenticated.",
                 vec![
                     counter(&[("direction", "outgoing")], read(&stats.handshakes_failed_outgoing)),
                     counter(&[("direction", "incoming")], read(&stats.handshakes_failed_incoming)),
@@ -277,20 +292,23 @@ fn read(count: &AtomicU64) -> u64 {
     count.load(Ordering::Relaxed)
 }
 
-/// What metrics read from the store.
-pub trait Stored: Send + Sync + 'static {
+/// The source of the store's metrics.
+pub trait StoreMetricsSource: Send + Sync + 'static {
+    /// Returns the depths and counters of every queue.
     fn queues(&self) -> Vec<QueueDepths>;
+    /// Returns the state of Raft and of the disk.
     fn store(&self) -> StoreState;
-    /// Of functions with requests that wait for a slot: how long the first of them has waited.
+    /// Returns, for each function with queued requests that wait for a slot, how long the oldest has waited.
     fn oldest_ready(&self) -> Vec<(FunctionId, Duration)>;
-    /// On the leader: the other nodes, and the number of log entries that each lacks.
+    /// Returns the number of log entries that each peer lacks; only the leader knows them.
     fn lags(&self) -> Vec<(Arc<str>, u64)>;
+    /// Returns the statistics of body files.
     fn bodies(&self) -> BodyState;
 }
 
 struct StoreCollector {
     name: Desc,
-    stored: Arc<dyn Stored>,
+    stored: Arc<dyn StoreMetricsSource>,
 }
 
 impl Collector for StoreCollector {
@@ -331,10 +349,10 @@ impl Collector for StoreCollector {
                 "Queued requests whose last attempt failed.",
                 each(|queue| queue.dead, number),
             ),
-            counters("slimfaas_async_enqueued_total", "Requests stored.", each(|queue| queue.enqueued, counter)),
+            counters("slimfaas_async_enqueued_total", "Requests enqueued.", each(|queue| queue.enqueued, counter)),
             counters(
                 "slimfaas_async_refused_total",
-                "Requests not stored because of a limit.",
+                "Requests not enqueued because of a limit.",
                 each(|queue| queue.refused, counter),
             ),
             counters("slimfaas_async_succeeded_total", "Requests delivered.", each(|queue| queue.succeeded, counter)),
@@ -343,24 +361,28 @@ impl Collector for StoreCollector {
                 "Attempts that failed, timed out or were lost.",
                 each(|queue| queue.failed_attempts, counter),
             ),
-            gauges("slimfaas_store_leads", "Whether this node leads the store.", vec![gauge(&[], state.leads.into())]),
+            gauges(
+                "slimfaas_store_leads",
+                "1 if this gateway is the Raft leader.",
+                vec![gauge(&[], state.leads.into())],
+            ),
             gauges("slimfaas_store_term", "Raft's term.", vec![number(&[], state.term)]),
-            gauges("slimfaas_store_voters", "Nodes that vote.", vec![number(&[], state.voters)]),
+            gauges("slimfaas_store_voters", "Raft voters.", vec![number(&[], state.voters)]),
             gauges(
                 "slimfaas_store_votes",
-                "Whether this node is one of them: what is stored also lies on its disk.",
+                "1 if this gateway is a Raft voter, and so holds a copy of the store.",
                 vec![gauge(&[], state.votes.into())],
             ),
-            gauges("slimfaas_store_log_index", "Last entry in this node's log.", vec![number(&[], state.last_log)]),
+            gauges("slimfaas_store_log_index", "Last index of the local log.", vec![number(&[], state.last_log)]),
             gauges("slimfaas_store_applied_index", "Last entry applied.", vec![number(&[], state.last_applied)]),
             gauges(
                 "slimfaas_store_clock_offset_seconds",
-                "By how much this node's wall clock is ahead of the log's time; far from 0 one of them is wrong.",
+                "Offset of this gateway's wall clock from the log's time; far from 0, one of them is wrong.",
                 vec![gauge(&[], state.clock_offset_secs)],
             ),
             counters("slimfaas_store_commands_total", "Commands applied.", vec![counter(&[], state.commands)]),
             counters("slimfaas_store_syncs_total", "Syncs of the disk.", vec![counter(&[], state.syncs)]),
-            counters("slimfaas_store_sync_seconds_total", "Time spent in them.", vec![seconds(&[], state.sync_time)]),
+            counters("slimfaas_store_sync_seconds_total", "Time spent in syncs.", vec![seconds(&[], state.sync_time)]),
         ];
         families.extend(bodies::families(&self.stored.bodies()));
         families
@@ -376,7 +398,7 @@ fn seconds(labels: &[(&str, &str)], time: Duration) -> Metric {
 }
 
 /// One series of one function, with its labels.
-type OfFunction<'a> = &'a dyn Fn(&Function, &[(&str, &str)]) -> Metric;
+type FunctionSeries<'a> = &'a dyn Fn(&Function, &[(&str, &str)]) -> Metric;
 
 /// Series of the functions that were used since the gateway started, so that the size of a scrape follows their number
 /// and not that of all functions. A series ends when its function is removed.
@@ -393,7 +415,7 @@ impl Collector for FunctionCollector {
     fn collect(&self) -> Vec<MetricFamily> {
         let view = self.table.view();
         let used: Vec<&Arc<Function>> = view.iter().filter(|function| function.live.was_used()).collect();
-        let each = |metric: OfFunction<'_>| -> Vec<Metric> {
+        let each = |metric: FunctionSeries<'_>| -> Vec<Metric> {
             used.iter().map(|function| metric(function, &labels_of(function))).collect()
         };
         let observed = |durations: fn(&Live) -> &Durations| -> Vec<Metric> {
@@ -417,12 +439,12 @@ impl Collector for FunctionCollector {
             counters("slimfaas_function_requests_total", "Ended calls of the function.", statuses.collect()),
             histograms(
                 "slimfaas_function_request_duration_seconds",
-                "From a call's head to the end of its response, waiting included.",
+                "Time from a call's head to the end of its response, including waits.",
                 observed(|live| &live.durations),
             ),
             histograms(
                 "slimfaas_function_cold_start_duration_seconds",
-                "How long calls waited that found no ready replica; the count is that of such calls.",
+                "Wait of calls that found no ready replica; the count is the number of such calls.",
                 observed(|live| &live.cold_starts),
             ),
             gauges(
@@ -473,7 +495,7 @@ fn labels_of(function: &Function) -> [(&'static str, &str); 2] {
     [("function", &function.id.name), ("namespace", &function.id.namespace)]
 }
 
-/// Only classes that occurred, to save series.
+/// Lists the status classes that occurred; the others get no series.
 fn by_class(counts: &StatusCounts) -> impl Iterator<Item = (&'static str, u64)> + use<> {
     STATUS_CLASSES.into_iter().zip(counts.read()).filter(|(_, count)| *count > 0)
 }

@@ -1,15 +1,13 @@
-//! Exports traces, metrics and logs to a collector. For each signal, one loop encodes what has come together (`spans`,
-//! `metrics`, `logs`), and another one sends it (`send`); between them, `pending` bounds the memory while the collector
-//! is away. Nothing else in the process waits for either.
+//! Exports traces, metrics and logs to a collector. For each signal, one loop encodes batches (`spans`, `metrics`,
+//! `logs`), and another one sends them (`send`); between them, `pending` bounds the memory while the collector is
+//! unreachable. Nothing else in the process waits for either.
 
 mod logs;
 mod metrics;
-pub(crate) mod outbox;
 mod pending;
 mod send;
 mod span_batch;
-pub(crate) mod spans;
-pub(crate) mod stats;
+mod spans;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,27 +27,33 @@ use slimfaas_runtime::drain;
 
 pub(crate) use self::logs::ExportLayer;
 use self::metrics::Period;
-use self::outbox::{BATCH, Outbox};
-use self::pending::{OtlpMessage, Pending};
+use self::pending::{ExportQueue, OtlpMessage};
 pub use self::send::TargetError;
 use self::send::{Collector, SendFailure};
 use self::span_batch::SpanBatch;
-use self::stats::{DropReason, ExportStats, Signal};
+use crate::export_stats::{DropReason, ExportStats, Signal};
 use crate::metrics::Metrics;
+use crate::outbox::{BATCH, Outbox};
 use crate::tracer::Tracer;
 
-/// Bytes that wait while the collector is away: 16 MiB in all.
+/// Name of the instrumentation scope. Users filter by it, so it does not follow the name of this crate.
+const SCOPE_NAME: &str = "slimfaas-gateway";
+
+/// Log target of this module, and the prefix of those of its submodules.
+const LOG_TARGET: &str = module_path!();
+
+/// Bytes that are buffered while the collector is unreachable: 16 MiB in all.
 const TRACES_BYTES_MAX: usize = 8 << 20;
 const METRICS_BYTES_MAX: usize = 4 << 20;
 const LOGS_BYTES_MAX: usize = 4 << 20;
 
-/// First and longest pause before a message is sent again.
+/// Initial and maximum backoff before a message is sent again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// For sending the rest when the process ends.
-const LAST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the final flush at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Everything that is exported from one gateway.
+/// The worker that exports one gateway's telemetry.
 pub struct Exporter {
     resource: Resource,
     stats: Arc<ExportStats>,
@@ -59,7 +63,10 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// `resource`: attributes of this gateway. `None`: nothing is exported.
+    /// Creates the exporter, or `None` if no signal is exported. `resource` has the attributes of this gateway.
+    ///
+    /// # Errors
+    /// Fails if the CA certificates for a collector cannot be loaded.
     pub fn new(
         options: &Otlp,
         resource: &[(&str, &str)],
@@ -80,10 +87,10 @@ impl Exporter {
         Ok(is_used.then_some(exporter))
     }
 
-    /// Exports until `end`, and then what is left, for a moment.
+    /// Exports until `end` is signaled, then flushes for at most two seconds.
     pub async fn run(self, end: drain::Watch) {
         let Self { resource, stats, traces, metrics, logs } = &self;
-        let pending = |signal, bytes_max| Pending::new(signal, bytes_max, stats);
+        let pending = |signal, bytes_max| ExportQueue::new(signal, bytes_max, stats);
         let traces = async {
             let Some((collector, tracer)) = traces else { return };
             let pending = pending(Signal::Traces, TRACES_BYTES_MAX);
@@ -111,14 +118,14 @@ impl Exporter {
         let mut last_end = end.clone();
         tokio::select! {
             _all_ended = async { futures::join!(traces, metrics, logs) } => {}
-            () = async { last_end.signaled().await; tokio::time::sleep(LAST_TIMEOUT).await } => {
+            () = async { last_end.signaled().await; tokio::time::sleep(FLUSH_TIMEOUT).await } => {
                 tracing::warn!("the collector did not accept the last telemetry in time; it is lost");
             }
         }
     }
 }
 
-async fn encode_spans(tracer: &Tracer, resource: &Resource, pending: &Pending, mut end: drain::Watch) {
+async fn encode_spans(tracer: &Tracer, resource: &Resource, pending: &ExportQueue, mut end: drain::Watch) {
     let mut batch = SpanBatch::default();
     while let Some(ended) = collect(tracer.ended(), &mut end).await {
         for ended in ended {
@@ -140,7 +147,7 @@ async fn encode_logs(
     lines: &Outbox<LogRecord>,
     stats: &ExportStats,
     resource: &Resource,
-    pending: &Pending,
+    pending: &ExportQueue,
     mut end: drain::Watch,
 ) {
     while let Some(log_records) = collect(lines, &mut end).await {
@@ -154,7 +161,7 @@ async fn encode_logs(
     pending.close();
 }
 
-/// The next items; after `end` what is left, and then `None`.
+/// Waits for the next batch. After `end`, returns the remaining items and then `None`.
 async fn collect<T>(outbox: &Outbox<T>, end: &mut drain::Watch) -> Option<Vec<T>> {
     tokio::select! {
         biased;
@@ -167,7 +174,7 @@ async fn encode_metrics(
     metrics: &Arc<Metrics>,
     interval: Duration,
     resource: &Resource,
-    pending: &Pending,
+    pending: &ExportQueue,
     mut end: drain::Watch,
 ) {
     let started = clock::unix_nanos();
@@ -189,7 +196,7 @@ async fn encode_metrics(
 }
 
 /// Sends the batches in order. Logs when contact is lost and when it is back.
-async fn send_all(collector: &Collector, pending: &Pending, stats: &ExportStats, mut end: drain::Watch) {
+async fn send_all(collector: &Collector, pending: &ExportQueue, stats: &ExportStats, mut end: drain::Watch) {
     let (signal, url) = (pending.signal, collector.url());
     let mut backoff = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
     let dropped = || stats.dropped(signal, DropReason::Unreachable);
@@ -232,11 +239,11 @@ async fn send_all(collector: &Collector, pending: &Pending, stats: &ExportStats,
 }
 
 fn scope() -> InstrumentationScope {
-    let (name, version) = (env!("CARGO_PKG_NAME").to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+    let (name, version) = (SCOPE_NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
     InstrumentationScope { name, version, ..InstrumentationScope::default() }
 }
 
-/// The operator's attributes take precedence.
+/// Builds the OTLP resource; the operator's attributes take precedence.
 fn describe(options: &Otlp, own: &[(&str, &str)]) -> Resource {
     let name = [("service.name", &*options.service_name), ("service.version", env!("CARGO_PKG_VERSION"))];
     let own = name.iter().chain(own).filter(|(name, _)| !options.resource.iter().any(|(given, _)| given == name));
@@ -260,20 +267,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn exports_what_is_left_when_the_process_ends() {
+    async fn flushes_at_shutdown() {
         let (stats, resource) = (Arc::default(), Resource::default());
-        // Without a trigger, the end has come.
+        // Dropping the trigger signals the drain.
         let (_, end) = drain::channel();
 
         let lines = Outbox::new(1);
         assert!(lines.push(LogRecord::default()).is_ok());
-        let pending = Pending::new(Signal::Logs, LOGS_BYTES_MAX, &stats);
+        let pending = ExportQueue::new(Signal::Logs, LOGS_BYTES_MAX, &stats);
         encode_logs(&lines, &stats, &resource, &pending, end.clone()).await;
         assert_eq!(pending.next().await.map(|batch| batch.items), Some(1));
         assert_eq!(pending.next().await, None);
 
         let metrics = Metrics::new(&Table::new("default"), &Arc::default()).expect("sets up");
-        let pending = Pending::new(Signal::Metrics, METRICS_BYTES_MAX, &stats);
+        let pending = ExportQueue::new(Signal::Metrics, METRICS_BYTES_MAX, &stats);
         encode_metrics(&metrics, Duration::MAX, &resource, &pending, end).await;
         assert!(pending.next().await.is_some_and(|batch| batch.items > 0));
         assert_eq!(pending.next().await, None);

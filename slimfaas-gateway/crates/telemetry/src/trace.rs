@@ -9,15 +9,17 @@ use slimfaas_runtime::clock::Tick;
 /// New traces that are recorded in any case, per second.
 pub(crate) const NEW_PER_SECOND: u32 = 100;
 
-/// Traces that are recorded since something went wrong or slowly, though the sampler had decided otherwise, per second.
+/// Failed or slow traces per second that are recorded although the sampler had dropped them.
 pub(crate) const LATE_PER_SECOND: u32 = 50;
 
-/// The share of further new traces.
+/// Sampling ratio of new traces beyond [`NEW_PER_SECOND`].
 const RATIO_BEYOND: f64 = 0.01;
 
+/// The id of a trace, displayed as 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceId(pub NonZeroU128);
 
+/// The id of a span, displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanId(pub NonZeroU64);
 
@@ -33,16 +35,18 @@ impl fmt::Display for SpanId {
     }
 }
 
-/// A span as other processes know it.
+/// The context of a span that is propagated to other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceContext {
+    /// The trace that the span belongs to.
     pub trace: TraceId,
+    /// The span's own id.
     pub span: SpanId,
     /// The span is recorded, and what belongs to it should be.
     pub is_sampled: bool,
 }
 
-/// `00-` and a trace id, a span id and flags in hexadecimal digits.
+/// Length of a `traceparent`: version, trace id, span id and flags in hexadecimal digits.
 const HEADER_BYTES: usize = 55;
 
 impl TraceContext {
@@ -62,6 +66,7 @@ impl TraceContext {
         })
     }
 
+    /// Formats the context as the value of a `traceparent` header.
     pub fn header(&self) -> [u8; HEADER_BYTES] {
         let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
         write_hexadecimal(&mut text[3..35], self.trace.0.get());
@@ -71,7 +76,7 @@ impl TraceContext {
     }
 }
 
-/// Lower-case digits only, as the standard demands.
+/// Parses hexadecimal digits; the standard allows lower case only.
 fn hexadecimal(digits: &[u8]) -> Option<u128> {
     digits.iter().try_fold(0, |number, digit| {
         let digit = match digit {
@@ -90,15 +95,15 @@ fn write_hexadecimal(text: &mut [u8], mut number: u128) {
     }
 }
 
-/// Allows so many events per second. Shared by threads.
+/// A rate limiter with fixed windows of one second, shared by threads.
 #[derive(Debug, Default)]
-pub struct PerSecond {
+pub(crate) struct PerSecond {
     /// The second, and in the lower half the events in it.
     state: AtomicU64,
 }
 
 impl PerSecond {
-    pub fn take(&self, now: Tick, limit: u32) -> bool {
+    pub(crate) fn take(&self, now: Tick, limit: u32) -> bool {
         let second = now.0 / 1000;
         let next = |state: u64| {
             let count = if state >> 32 == second { state & u64::from(u32::MAX) } else { 0 };
@@ -111,27 +116,28 @@ impl PerSecond {
 
 /// Decides which traces are recorded from their beginning.
 #[derive(Debug)]
-pub struct Sampler {
-    /// Of trace ids without a decision of the caller; beyond the rate, if there is one.
+pub(crate) struct Sampler {
+    /// Bound below which trace ids are sampled, if neither the caller nor the rate decides.
     threshold: u64,
     follows_caller: bool,
-    /// `None`: no rate in addition.
+    /// Rate limiter of the traces that are sampled in addition to the ratio, if any.
     new: Option<PerSecond>,
 }
 
 impl Sampler {
     /// Follows callers, and records new traces up to a rate.
-    pub fn limited() -> Self {
+    pub(crate) fn limited() -> Self {
         Self { threshold: threshold(RATIO_BEYOND), follows_caller: true, new: Some(PerSecond::default()) }
     }
 
     /// Records this share of all traces, or only of those that the caller has not decided on.
-    pub fn ratio(ratio: f64, follows_caller: bool) -> Self {
+    pub(crate) fn ratio(ratio: f64, follows_caller: bool) -> Self {
         Self { threshold: threshold(ratio), follows_caller, new: None }
     }
 
-    /// `caller`: its decision, and whether it comes from inside. Anyone outside could demand that all is recorded.
-    pub fn decide(&self, trace: TraceId, caller: Option<(bool, bool)>, now: Tick) -> bool {
+    /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a known workload: an
+    /// external one must not be able to force sampling.
+    pub(crate) fn decide(&self, trace: TraceId, caller: Option<(bool, bool)>, now: Tick) -> bool {
         match caller {
             Some((false, _)) if self.follows_caller => false,
             Some((true, is_inside)) if self.follows_caller && (is_inside || self.new.is_none()) => true,

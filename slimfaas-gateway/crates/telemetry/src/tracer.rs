@@ -1,11 +1,12 @@
-//! What requests and deliveries leave on their way, so that `otlp::spans` can build their spans when they have ended. A
-//! request that is not recorded costs its ids and a few clock readings, and can still be recorded if it fails.
+//! Records the timing of requests and deliveries, so that `otlp::spans` can build their spans when they have ended. An
+//! unsampled request costs its ids and a few clock readings, and can still be recorded if it fails.
 
 use std::cell::Cell;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::num::{NonZeroU64, NonZeroU128};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -15,14 +16,14 @@ use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::{Endpoint, Function};
 
-use crate::otlp::outbox::Outbox;
-use crate::otlp::spans;
-use crate::otlp::stats::{DropReason, ExportStats, Signal};
+use crate::export_stats::{DropReason, ExportStats, Signal};
+use crate::outbox::Outbox;
 use crate::trace::{LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId};
 
+/// The W3C Trace Context header.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Ended requests and deliveries that the exporter has not taken yet: a moment's worth.
+/// Maximum number of ended requests and deliveries that wait for the exporter.
 const ENDED_MAX: usize = 4096;
 
 /// Longest path in a span.
@@ -31,7 +32,7 @@ const PATH_BYTES_MAX: usize = 512;
 /// Attempts of one request that have a span.
 const ATTEMPTS_MAX: usize = 32;
 
-/// Gives traces to requests and takes them back.
+/// Starts and samples traces, and buffers the ended ones for the exporter.
 pub struct Tracer {
     sampler: Sampler,
     late: PerSecond,
@@ -40,21 +41,37 @@ pub struct Tracer {
     stats: Arc<ExportStats>,
 }
 
-/// Something that has ended and is recorded.
-pub enum Ended {
+/// A recorded request or delivery that has ended.
+pub(crate) enum Ended {
     Request(EndedRequest),
     Delivery(EndedDelivery),
 }
 
-/// The end of a span, by both clocks: others of its times are relative to it.
+impl Ended {
+    /// Returns the number of spans that the exporter builds from this record.
+    pub(crate) fn span_count(&self) -> u64 {
+        let Self::Request(EndedRequest { trace, .. }) = self else { return 1 };
+        let wake = trace.cold_start.as_ref().map_or(0, |(_, receipt)| 1 + traced_phases(receipt).count());
+        let attempts = trace.first_attempt.iter().chain(&trace.further_attempts);
+        let attempts: usize = attempts.map(|attempt| 1 + usize::from(attempt.queued.is_some())).sum();
+        (1 + wake + attempts + usize::from(trace.sent.is_some())) as u64
+    }
+}
+
+/// Lists the phases of a cold start that get a span: those that took any time.
+pub(crate) fn traced_phases(receipt: &ColdStart) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
+    receipt.parts().filter(|(_, time)| !time.is_zero())
+}
+
+/// The end of a span on the monotonic and the wall clock; the span's other times are relative to it.
 #[derive(Clone, Copy, Debug)]
-pub struct EndTime {
+pub(crate) struct EndTime {
     at: Instant,
     pub(crate) nanos: u64,
 }
 
 impl EndTime {
-    pub fn now() -> Self {
+    pub(crate) fn now() -> Self {
         Self { at: clock::now(), nanos: clock::unix_nanos() }
     }
 
@@ -66,47 +83,49 @@ impl EndTime {
 
 /// The trace of one request, while it runs.
 pub struct RequestTrace {
-    /// Of the request's own span.
+    /// Context of the request's own span.
     pub(crate) context: TraceContext,
     pub(crate) parent: Option<SpanId>,
     pub(crate) started: Instant,
     pub(crate) cold_start: Option<(Instant, ColdStart)>,
-    /// When a replica was ready for the next attempt.
+    /// Time at which a replica was ready for the next attempt.
     ready: Instant,
     pub(crate) first_attempt: Option<Attempt>,
     pub(crate) further_attempts: Vec<Attempt>,
     pub(crate) sent: Option<Box<SentMessage>>,
 }
 
-/// A request was offered to an endpoint.
-pub struct Attempt {
+/// One attempt to send a request to an endpoint.
+pub(crate) struct Attempt {
     pub(crate) span: SpanId,
     pub(crate) endpoint: Arc<Endpoint>,
-    /// When the request began to wait for a slot of the endpoint, if it did.
+    /// Time at which the request began to wait for a slot, if it did.
     pub(crate) queued: Option<Instant>,
     pub(crate) started: Instant,
-    /// Of the response's head, or of the failure.
+    /// Time and result of the response head or of the failure.
     pub(crate) answered: Option<(Instant, AttemptResult)>,
 }
 
+/// The result of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptResult {
+    /// The function responded with this HTTP status.
     Status(u16),
-    /// The name of the error.
+    /// The attempt failed with the error of this name.
     Failed(&'static str),
 }
 
-/// Something was stored or published, to be processed later.
-pub struct SentMessage {
+/// A message that a request enqueued or published, to be processed later.
+pub(crate) struct SentMessage {
     pub(crate) span: SpanId,
     pub(crate) started: Instant,
     pub(crate) ended: Option<Instant>,
-    /// A function, an event or a job.
+    /// Name of the function, event or job.
     pub(crate) destination: Arc<str>,
     pub(crate) id: Option<String>,
 }
 
-pub struct EndedRequest {
+pub(crate) struct EndedRequest {
     pub(crate) trace: Box<RequestTrace>,
     pub(crate) end: EndTime,
     pub(crate) method: Method,
@@ -120,41 +139,47 @@ pub struct EndedRequest {
     pub(crate) is_late: bool,
 }
 
-/// How a request has ended.
+/// The attributes of a request that has ended.
 pub struct RequestSummary<'a> {
+    /// The request's method.
     pub method: &'a Method,
+    /// The request's path.
     pub path: &'a str,
+    /// The client used HTTP/2.
     pub is_http2: bool,
+    /// The HTTP status of the response.
     pub status: u16,
     /// The reason of a rejection, or what went wrong.
     pub error: Option<&'static str>,
-    /// The client did nothing wrong, and got no good response.
+    /// The request failed, and the client was not the cause.
     pub is_failure: bool,
+    /// The function that the request was routed to, if any.
     pub function: Option<&'a Arc<Function>>,
 }
 
 /// The trace of one attempt to deliver a queued request or an event.
 pub struct DeliveryTrace {
     pub(crate) context: TraceContext,
-    /// Of the request that stored or published it.
+    /// Span of the request that enqueued or published the message.
     pub(crate) parent: Option<SpanId>,
     pub(crate) started: Instant,
     pub(crate) message: Message,
     pub(crate) endpoint: Option<Arc<Endpoint>>,
 }
 
-/// What is delivered.
+/// The subject of a delivery: a queued request, an event or a run.
 pub struct Message {
-    /// A function, an event or a job.
+    /// Name of the function, event or job.
     pub destination: Arc<str>,
+    /// The value of the attribute `messaging.message.id`.
     pub id: Option<String>,
-    /// Counted from 1.
+    /// Number of the attempt, counted from 1.
     pub attempt: u32,
-    /// Who gets it, if that is not the destination.
+    /// The receiving function, if it is not the destination.
     pub function: Option<FunctionId>,
 }
 
-pub struct EndedDelivery {
+pub(crate) struct EndedDelivery {
     pub(crate) context: TraceContext,
     pub(crate) parent: Option<SpanId>,
     pub(crate) started_nanos: u64,
@@ -166,6 +191,7 @@ pub struct EndedDelivery {
 }
 
 impl Tracer {
+    /// Creates a tracer that counts dropped spans in `stats`.
     pub fn new(options: &Otlp, stats: &Arc<ExportStats>) -> Self {
         let sampler = match options.sampler {
             TraceSampler::Limited => Sampler::limited(),
@@ -176,13 +202,13 @@ impl Tracer {
         Self { sampler, late, excluded_paths, ended, stats }
     }
 
-    /// What has ended, for the exporter.
+    /// Returns the ended traces that wait for the exporter.
     pub(crate) fn ended(&self) -> &Outbox<Ended> {
         &self.ended
     }
 
-    /// `parent`: the value of `traceparent`. `is_inside`: the caller is a known workload. `None`: requests for this path
-    /// have no trace.
+    /// Begins the trace of a request, unless its path is excluded. `parent` is the value of `traceparent`, and
+    /// `is_inside` tells whether the caller is a known workload.
     pub fn begin(
         &self,
         parent: Option<&HeaderValue>,
@@ -213,8 +239,8 @@ impl Tracer {
         }))
     }
 
-    /// The request waited for a replica. Then its trace is recorded, with the function's own spans, unless the caller has
-    /// decided otherwise.
+    /// Records that the request waited for a replica. Its trace is then sampled, with the function's own spans, unless
+    /// the caller has decided otherwise.
     pub fn started_cold(&self, trace: &mut RequestTrace, receipt: &ColdStart) {
         let now = clock::now();
         trace.cold_start.get_or_insert((now, *receipt));
@@ -223,7 +249,8 @@ impl Tracer {
         }
     }
 
-    /// Takes the trace back. It is recorded if the sampler said so, or if the request deserves it. `caller`: its name.
+    /// Ends a trace. It is exported if it is sampled or, within a rate limit, after a failure or a cold start. `caller`
+    /// returns the caller's name.
     pub fn end(&self, trace: Box<RequestTrace>, summary: &RequestSummary<'_>, caller: impl FnOnce() -> Option<String>) {
         let is_late = !trace.context.is_sampled;
         let is_notable = summary.is_failure || trace.cold_start.is_some();
@@ -245,7 +272,7 @@ impl Tracer {
         }));
     }
 
-    /// `sender`: the context that came with the message. Without one, the gateway had no telemetry when it was stored.
+    /// Begins the trace of a delivery. `sender` is the message's context; `None` if tracing was off when it was sent.
     pub fn begin_delivery(&self, sender: Option<TraceContext>, message: Message) -> Box<DeliveryTrace> {
         let started = clock::now();
         let trace = sender.map_or_else(new_trace, |sender| sender.trace);
@@ -257,6 +284,7 @@ impl Tracer {
         Box::new(DeliveryTrace { context, parent: sender.map(|sender| sender.span), started, message, endpoint: None })
     }
 
+    /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after a failure.
     pub fn end_delivery(&self, trace: DeliveryTrace, result: AttemptResult) {
         let DeliveryTrace { context, parent, started, message, endpoint } = trace;
         let end = EndTime::now();
@@ -274,13 +302,13 @@ impl Tracer {
         });
     }
 
-    /// The trace of a run that no request asked for.
+    /// Begins the trace of a run that no request asked for.
     pub fn begin_run(&self, span: SpanId) -> TraceContext {
         let trace = new_trace();
         TraceContext { trace, span, is_sampled: self.sampler.decide(trace, None, Tick::of(clock::now())) }
     }
 
-    /// A run of a job has ended; times are in milliseconds since 1970. `sender`: `None` for a schedule.
+    /// Ends the trace of a run. `ms` is its start and end in Unix milliseconds; `sender` is `None` for a schedule.
     pub fn end_run(
         &self,
         context: TraceContext,
@@ -311,12 +339,13 @@ impl Tracer {
 
     fn push(&self, ended: Ended) {
         if let Err(ended) = self.ended.push(ended) {
-            self.stats.count_dropped(Signal::Traces, DropReason::Overload, spans::count(&ended));
+            self.stats.count_dropped(Signal::Traces, DropReason::Overload, ended.span_count());
         }
     }
 }
 
 impl AttemptResult {
+    /// Returns whether the attempt got no response, or a 5xx status.
     pub fn is_failure(self) -> bool {
         match self {
             Self::Status(status) => status >= 500,
@@ -326,18 +355,18 @@ impl AttemptResult {
 }
 
 impl RequestTrace {
-    /// For log lines.
+    /// Returns the context of the request's span, for log lines.
     pub fn context(&self) -> &TraceContext {
         &self.context
     }
 
-    /// A replica is ready.
+    /// Records that a replica is ready for the next attempt.
     pub fn ready(&mut self) {
         self.ready = clock::now();
     }
 
-    /// The request is offered to `endpoint`. Returns the header that it gets; `None`: the caller's stays.
-    /// `was_queued`: it had to wait for a slot.
+    /// Begins an attempt on `endpoint`; `was_queued` is true if it waited for a slot. Returns the `traceparent` to
+    /// send, or `None` to keep the caller's.
     pub fn begin_attempt(&mut self, endpoint: &Arc<Endpoint>, was_queued: bool) -> Option<HeaderValue> {
         let (span, started) = (new_span(), clock::now());
         let queued = was_queued.then_some(self.ready);
@@ -350,6 +379,7 @@ impl RequestTrace {
         self.header(span)
     }
 
+    /// Records the result of the current attempt.
     pub fn end_attempt(&mut self, result: AttemptResult) {
         let last = self.further_attempts.last_mut().or(self.first_attempt.as_mut());
         if let Some(attempt) = last.filter(|attempt| attempt.answered.is_none()) {
@@ -357,13 +387,14 @@ impl RequestTrace {
         }
     }
 
-    /// The request becomes a message. Returns its header; `None`: the caller's stays.
+    /// Begins the span that enqueues or publishes a message. Returns its `traceparent`, or `None` to keep the caller's.
     pub fn begin_send(&mut self, destination: &Arc<str>) -> Option<HeaderValue> {
         let (span, started, destination) = (new_span(), clock::now(), Arc::clone(destination));
         self.sent = Some(Box::new(SentMessage { span, started, ended: None, destination, id: None }));
         self.header(span)
     }
 
+    /// Records that the message was accepted, with its id.
     pub fn end_send(&mut self, id: Option<String>) {
         if let Some(sent) = &mut self.sent {
             sent.ended = Some(clock::now());
@@ -376,28 +407,30 @@ impl RequestTrace {
         self.sent.as_ref().map(|sent| self.child(sent.span))
     }
 
-    /// Names `span` if it is recorded. Otherwise it would be a missing parent.
+    /// Returns the context to propagate. It names `span` only if sampled, since it would be a missing parent otherwise.
     fn child(&self, span: SpanId) -> TraceContext {
         if self.context.is_sampled { TraceContext { span, ..self.context } } else { self.context }
     }
 
-    /// If the caller has decided against recording, its header stays.
+    /// Returns the `traceparent` for `span`, or `None` to keep that of a caller whose trace is not sampled.
     fn header(&self, span: SpanId) -> Option<HeaderValue> {
         (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.child(span)))
     }
 }
 
 impl DeliveryTrace {
-    /// The header that the function gets; `None`: the sender's stays.
+    /// Returns the `traceparent` to send to the function, or `None` to keep the sender's.
     pub fn header(&self) -> Option<HeaderValue> {
         (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.context))
     }
 
+    /// Records the endpoint that receives the delivery.
     pub fn sent_to(&mut self, endpoint: &Arc<Endpoint>) {
         self.endpoint = Some(Arc::clone(endpoint));
     }
 }
 
+/// Formats `context` as the value of a `traceparent` header.
 pub fn header(context: &TraceContext) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::copy_from_slice(&context.header())).expect("digits and dashes")
 }
@@ -415,7 +448,7 @@ pub(crate) fn new_span() -> SpanId {
     SpanId(random())
 }
 
-/// Unique, not secret (SplitMix64).
+/// Generates an id with SplitMix64, which is not cryptographically secure.
 fn random() -> NonZeroU64 {
     thread_local! {
         static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0));

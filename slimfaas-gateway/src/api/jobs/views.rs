@@ -1,11 +1,11 @@
-//! Runs and schedules in the original's format: PascalCase, no `null`, times in ticks of .NET.
+//! Runs and schedules in the format of SlimFaas (.NET): PascalCase, no `null`, times in .NET ticks.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, EnvVar, Resources, RunState, ScheduleRequest};
 use slimfaas_model::problem::Problem;
 use slimfaas_proxy::rejection::Rejection;
@@ -26,7 +26,7 @@ pub(super) struct RunRow {
     name: String,
     status: &'static str,
     id: String,
-    /// From 0 for waiting runs; -1, -2, … for others, newest first.
+    /// Position from 0 for waiting runs; -1, -2, … for others, newest first.
     position_in_queue: i64,
     in_queue_timestamp: i64,
     start_timestamp: i64,
@@ -38,22 +38,22 @@ pub(super) struct RunRow {
 pub(super) fn runs(jobs: &Jobs, job: &FunctionId, is_defined: bool) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let of_job: Vec<(RequestId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
+    let of_job: Vec<(RunId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
     if of_job.is_empty() && !is_defined {
         return Err(Rejection::NotFound);
     }
     let created = of_job.iter().rev().filter(|(_, run)| is_created(run)).zip(1_i64..);
     let queued = of_job.iter().filter(|(_, run)| run.phase == RunPhase::Queued).zip(0_i64..);
-    let rows = created.map(|((id, run), place)| run_row(*id, run, &seen, -place));
-    Ok(rows.chain(queued.map(|((id, run), place)| run_row(*id, run, &seen, place))).collect())
+    let rows = created.map(|((id, run), position)| run_row(*id, run, &seen, -position));
+    Ok(rows.chain(queued.map(|((id, run), position)| run_row(*id, run, &seen, position))).collect())
 }
 
-/// Whether the run has left the queue and is not being deleted.
+/// Returns whether the run has left the queue and is not being deleted.
 fn is_created(run: &JobRun) -> bool {
     !matches!(run.phase, RunPhase::Deleting { .. } | RunPhase::Queued)
 }
 
-fn run_row(id: RequestId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
+fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
     let (status, reason) = state(id, run, seen);
     let name = match run.phase {
         RunPhase::Queued => run.job.name.to_string(),
@@ -70,7 +70,7 @@ fn run_row(id: RequestId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64)
     }
 }
 
-fn state(id: RequestId, run: &JobRun, seen: &SeenRuns) -> (&'static str, Option<String>) {
+fn state(id: RunId, run: &JobRun, seen: &SeenRuns) -> (&'static str, Option<String>) {
     match &run.phase {
         RunPhase::Queued => ("Queued", None),
         RunPhase::Finished { end: RunEnd::Succeeded, .. } => (RunState::Succeeded.as_str(), None),
@@ -131,7 +131,7 @@ struct RunningJob {
 pub(in crate::api) fn status(jobs: &Jobs) -> Result<Vec<JobStatus>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let mut running: BTreeMap<&FunctionId, Vec<(RequestId, &JobRun)>> = BTreeMap::new();
+    let mut running: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(&view).into_iter().filter(|(_, run)| is_created(run)) {
         running.entry(&run.job).or_default().push((id, run));
     }
@@ -147,11 +147,11 @@ fn job_status(
     id: &FunctionId,
     definition: &Definition,
     view: &JobsView,
-    running: &[(RequestId, &JobRun)],
+    running: &[(RunId, &JobRun)],
     seen: &SeenRuns,
 ) -> JobStatus {
     let spec = &definition.spec;
-    let running_job = |(id, run): &(RequestId, &JobRun)| {
+    let running_job = |(id, run): &(RunId, &JobRun)| {
         let row = run_row(*id, run, seen, 0);
         RunningJob {
             name: row.name,
@@ -161,14 +161,14 @@ fn job_status(
             start_timestamp: row.start_timestamp,
         }
     };
-    let own = spec.schedules.iter().map(|schedule| (RequestId(schedule.id), schedule.request.clone()));
+    let own = spec.schedules.iter().map(|schedule| (ScheduleId(schedule.id), schedule.request.clone()));
     let over_http = http_schedules(view, id).map(|(id, _, request)| (id, request));
     JobStatus {
         name: jobs.definitions.shown(id),
         visibility: spec.visibility.as_str(),
         image: spec.image.clone(),
         images_whitelist: spec.images_whitelist.clone(),
-        number_parallel_job: spec.parallel,
+        number_parallel_job: spec.concurrency,
         resources: spec.resources.clone(),
         depends_on: spec.depends_on.clone(),
         schedules: own.chain(over_http).map(|(id, request)| schedule_status(id, request, definition)).collect(),
@@ -177,7 +177,7 @@ fn job_status(
     }
 }
 
-fn schedule_status(id: RequestId, request: ScheduleRequest, definition: &Definition) -> ScheduleStatus {
+fn schedule_status(id: ScheduleId, request: ScheduleRequest, definition: &Definition) -> ScheduleStatus {
     let (spec, run) = (&definition.spec, request.run);
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
     ScheduleStatus {
@@ -195,7 +195,7 @@ fn schedule_status(id: RequestId, request: ScheduleRequest, definition: &Definit
 fn http_schedules<'a>(
     view: &'a JobsView,
     job: &'a FunctionId,
-) -> impl Iterator<Item = (RequestId, &'a JobSchedule, ScheduleRequest)> {
+) -> impl Iterator<Item = (ScheduleId, &'a JobSchedule, ScheduleRequest)> {
     let of_job = view.schedules.iter().filter(move |(_, known)| known.job == *job && !known.spec.is_empty());
     of_job.map(|(id, known)| (*id, known, serde_json::from_slice(&known.spec).unwrap_or_default()))
 }
@@ -225,7 +225,7 @@ pub(super) struct ScheduleRow {
 pub(super) fn schedules(jobs: &Jobs, job: &FunctionId, definition: &Definition) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(unavailable)?;
     let spec = &definition.spec;
-    let row = |(id, _, request): (RequestId, &JobSchedule, ScheduleRequest)| ScheduleRow {
+    let row = |(id, _, request): (ScheduleId, &JobSchedule, ScheduleRequest)| ScheduleRow {
         id: id.to_string(),
         schedule: request.schedule,
         time_zone: request.time_zone,

@@ -28,10 +28,10 @@ use crate::api::jobs::views::{self, JobStatus};
 use crate::history::{History, ReplicaStep};
 use crate::jobs::handle::Jobs;
 
-/// Dependencies that are no functions change without a change of the table.
+/// Recheck interval for dependencies: those that are not functions change without a change of the table.
 const DEPENDENCIES_EVERY: Duration = Duration::from_secs(5);
 
-/// Schedules show when they fire next.
+/// Refresh interval for jobs, whose schedules show their next execution.
 const JOBS_EVERY: Duration = Duration::from_secs(10);
 
 /// The last hour in parts of 2.5 minutes.
@@ -40,7 +40,7 @@ const PART: Duration = Duration::from_secs(150);
 
 const DAY_SECS: u64 = 24 * 3600;
 
-/// What the status is read from.
+/// The components that the status is read from.
 pub(crate) struct StatusSources {
     pub table: Arc<Table>,
     pub history: Arc<History>,
@@ -49,13 +49,13 @@ pub(crate) struct StatusSources {
     pub jobs: Option<Jobs>,
     /// This gateway's name.
     pub name: Arc<str>,
-    /// `None`: there are no other gateways.
+    /// The current peers; `None` if this gateway runs alone.
     pub peers: Option<watch::Receiver<Arc<[Peer]>>>,
     pub silence: Option<PeerSilence>,
-    /// How this gateway identifies callers.
+    /// Returns the method by which this gateway identifies callers.
     pub callers: fn() -> &'static str,
     pub store_directory: Option<PathBuf>,
-    /// Whether there is a dashboard.
+    /// True if there is a dashboard.
     pub has_pages: bool,
 }
 
@@ -295,7 +295,7 @@ impl StatusCollector {
         gateways
     }
 
-    /// The part of the store's disk that is in use, by any program.
+    /// Returns the fraction of the store's disk that is in use, by any process.
     fn disk_used(&self) -> Option<f64> {
         let disk = rustix::fs::statvfs(self.sources.store_directory.as_deref()?).ok()?;
         let free = disk.f_bavail as f64 / disk.f_blocks as f64;
@@ -339,7 +339,7 @@ impl StatusCollector {
     }
 }
 
-/// How much functions have slept in the last day, as far as it is known.
+/// Time that functions were scaled to zero during the known part of the last day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sleep {
     total_secs: u64,

@@ -1,4 +1,4 @@
-//! What has changed between two readings of a sorted list. Pure.
+//! Computes the difference between two readings of a sorted list. Pure.
 
 use std::cmp::Ordering;
 

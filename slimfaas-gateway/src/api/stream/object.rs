@@ -1,7 +1,7 @@
-//! The status object: the original's fields (reference §1.12), and those of our dashboard.
+//! The status object: the fields of SlimFaas (.NET), and those of the dashboard.
 //!
-//! Rows are compared with those of the message before. Ages are kept as instants, so that the passing of time alone is no
-//! change.
+//! Rows are compared with those of the message before. Ages are kept as instants, so that the passing of time alone is
+//! no change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,10 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::spec::{CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
 use slimfaas_model::visibility::Visibility;
-use slimfaas_scaler::explain::Verdict;
+use slimfaas_scaler::explain::Explanation;
+use slimfaas_table::pod::Pod;
 use slimfaas_table::start::StartReceipt;
-use slimfaas_table::view::{Function, Pod};
+use slimfaas_table::view::Function;
 
 use super::diff::Entry;
 use super::rates::RequestRates;
@@ -22,10 +23,10 @@ use crate::api::jobs::views::JobStatus;
 use crate::history::ReplicaStep;
 use crate::history::shown::{self, ColdStartView, StepRow};
 
-/// What the original shows for a function without a limit.
-const PARALLEL_DEFAULT: u32 = 10;
+/// The concurrency that SlimFaas (.NET) shows for a function without a limit.
+const CONCURRENCY_DEFAULT: u32 = 10;
 
-/// When something happened, in milliseconds since 1970. Shown as seconds before `now`.
+/// A Unix time in milliseconds, serialized as seconds before `now`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Age {
     pub(super) at: u64,
@@ -49,19 +50,19 @@ pub(super) struct FunctionRow {
     pub(super) function: Arc<Function>,
     /// Milliseconds since 1970.
     pub(super) now: u64,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: Explanation,
     /// Problems with its dependencies.
     pub(super) unmet: Vec<Problem>,
     pub(super) in_flight: u32,
     pub(super) waiting: u32,
     pub(super) rates: RequestRates,
     pub(super) cold_start: Option<StartReceipt>,
-    /// Oldest first.
+    /// Changes of the replica counts, oldest first.
     pub(super) steps: Vec<ReplicaStep>,
     pub(super) queue: Option<QueueRow>,
 }
 
-/// `until` follows from two clocks.
+/// Tolerance in milliseconds for comparing `until`, which is derived from two clocks.
 const UNTIL_JITTER_MS: u64 = 250;
 
 impl PartialEq for FunctionRow {
@@ -129,10 +130,10 @@ pub(super) struct GatewayRow {
     pub(super) is_self: bool,
     /// Index of the last log entry.
     pub(super) log: Option<u64>,
-    /// Entries that it lacks.
+    /// Number of log entries by which the gateway lags.
     pub(super) behind: Option<u64>,
     pub(super) disk_used: Option<f64>,
-    /// How callers are identified.
+    /// The method by which callers are identified.
     pub(super) callers: Option<&'static str>,
     pub(super) silent_seconds: Option<u64>,
     #[serde(skip)]
@@ -155,7 +156,7 @@ impl Entry for JobStatus {
     }
 }
 
-/// Of all functions.
+/// Totals over all functions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Summary {
@@ -164,22 +165,22 @@ pub(super) struct Summary {
     pub(super) ready: usize,
     pub(super) attention: usize,
     pub(super) requests_per_second: f64,
-    /// The part that comes from workloads of the cluster.
+    /// Fraction of requests that come from workloads of the cluster.
     pub(super) inside_ratio: f64,
     #[serde(rename = "P95Milliseconds")]
     pub(super) p95_ms: Option<u64>,
     pub(super) error_ratio: f64,
-    /// In the last minute.
+    /// Failed requests in the last minute.
     pub(super) errors: u64,
-    /// In the last hour, as are `requests`.
+    /// Cold starts in the last hour.
     pub(super) cold_starts: u64,
     pub(super) queued: u64,
     pub(super) oldest_seconds: Option<Age>,
     pub(super) dead_letters: u64,
-    /// In the last 24 hours, compared with functions that never sleep.
+    /// Pod hours saved in the last 24 hours, compared with functions that never sleep.
     pub(super) saved_pod_hours: f64,
     pub(super) asleep_ratio: f64,
-    /// Requests per second, oldest first.
+    /// Requests per second over the last hour, oldest first.
     pub(super) requests: Vec<f64>,
 }
 
@@ -190,7 +191,7 @@ pub(super) struct StateObject<'a> {
     pub(super) functions: Vec<FunctionObject<'a>>,
     pub(super) queues: Vec<QueueLength<'a>>,
     pub(super) jobs: &'a [JobStatus],
-    /// The original's events of single requests. `edges` are in their place.
+    /// Per-request events of SlimFaas (.NET). Always empty: `edges` replaces them.
     pub(super) recent_activity: [(); 0],
     pub(super) slim_faas_replicas: usize,
     pub(super) slim_faas_nodes: Vec<NodeObject<'a>>,
@@ -245,7 +246,7 @@ impl<'a> NodeObject<'a> {
     }
 }
 
-/// For callers without a token, only the fields of [`FunctionObject::public`] have values.
+/// The serialized form of a function. Without a token, only the fields of [`FunctionObject::public`] have values.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct FunctionObject<'a> {
@@ -261,7 +262,7 @@ pub(super) struct FunctionObject<'a> {
     timeout_second_before_set_replicas_min: u64,
     number_parallel_request: u32,
     number_parallel_request_per_pod: u32,
-    /// The original reads them from the workload.
+    /// Resource requests and limits, which only SlimFaas (.NET) reports.
     resources: Option<()>,
     schedule: Option<ScheduleObject>,
     scale: Option<ScaleObject<'a>>,
@@ -287,7 +288,7 @@ pub(super) struct FunctionObject<'a> {
 }
 
 impl<'a> FunctionObject<'a> {
-    /// What every client may know of a public function.
+    /// Returns the fields of a public function that need no token.
     pub(super) fn public(row: &'a FunctionRow) -> Self {
         let function = &row.function;
         Self {
@@ -336,8 +337,8 @@ impl<'a> FunctionObject<'a> {
             replicas_min: spec.replicas_min,
             replicas_at_start: spec.replicas_at_start,
             timeout_second_before_set_replicas_min: spec.idle_timeout.as_secs(),
-            number_parallel_request: spec.parallel.per_function.unwrap_or(PARALLEL_DEFAULT),
-            number_parallel_request_per_pod: spec.parallel.per_pod.unwrap_or(PARALLEL_DEFAULT),
+            number_parallel_request: spec.concurrency.per_function.unwrap_or(CONCURRENCY_DEFAULT),
+            number_parallel_request_per_pod: spec.concurrency.per_pod.unwrap_or(CONCURRENCY_DEFAULT),
             schedule: spec.schedule.as_ref().map(ScheduleObject::of),
             scale: spec.scale.as_ref().map(ScaleObject::of),
             retry: Some(RetryObject {
@@ -362,9 +363,9 @@ struct PodObject<'a> {
     name: &'a str,
     status: &'a str,
     ready: bool,
-    /// In place of the original's address.
+    /// The pod's name, where SlimFaas (.NET) has its address.
     identity: &'a str,
-    /// Why it has failed or waits.
+    /// The reason why the pod has failed or is waiting.
     message: Option<&'a str>,
 }
 
@@ -384,7 +385,7 @@ impl<'a> PodObject<'a> {
 #[serde(rename_all = "PascalCase")]
 struct EventObject<'a> {
     name: &'a str,
-    /// 0 is public, 1 private, as in the original.
+    /// The visibility as in SlimFaas (.NET): 0 is public, 1 is private.
     visibility: u8,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use slimfaas_model::stats::BUCKETS_MICROS;
 
-/// After this time, what was counted has a weight of 1/e.
+/// Time constant of the exponential decay: counts of this age have a weight of 1/e.
 const MEMORY: Duration = Duration::from_secs(30);
 
 /// Counters of durations: the last one has no upper bound.
@@ -37,7 +37,7 @@ struct RecentCount {
 }
 
 impl RecentCount {
-    /// Returns what is new.
+    /// Updates the counter to `total`, and returns the increase.
     fn follow(&mut self, total: u64, covered: Covered) -> u64 {
         // A counter starts again if its function was deleted and created.
         let new = total.checked_sub(self.total).unwrap_or(total);
@@ -54,11 +54,11 @@ pub(super) struct RecentRequests {
     cold_starts: u64,
 }
 
-/// Of one function or all. Rounded, so that a quiet function soon stops changing.
+/// Request rates of one function or of all. They are rounded, so that a quiet function soon stops changing.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct RequestRates {
     pub(super) per_second: f64,
-    /// The part with a status of 500 or more.
+    /// Fraction of requests with a status of 500 or more.
     pub(super) error_ratio: f64,
     pub(super) p95_ms: Option<u64>,
 }
@@ -75,7 +75,7 @@ impl RecentRequests {
         total.saturating_sub(std::mem::replace(&mut self.cold_starts, total))
     }
 
-    /// Adds those of another function.
+    /// Adds the recent requests of another function.
     pub(super) fn add(&mut self, other: &Self) {
         for (sum, one) in self.durations.iter_mut().zip(&other.durations) {
             sum.recent += one.recent;
@@ -124,7 +124,7 @@ impl RecentCalls {
         self.errors.follow(errors, covered);
     }
 
-    /// Per second, and the part that failed.
+    /// Returns the calls per second, and the fraction that failed.
     pub(super) fn rates(&self, covered: Covered) -> (f64, f64) {
         let per_second = rounded(covered.per_second(self.calls.recent), 2);
         let ratio = if per_second > 0.0 { self.errors.recent / self.calls.recent } else { 0.0 };

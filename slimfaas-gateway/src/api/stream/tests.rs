@@ -8,9 +8,11 @@ use slimfaas_model::path::PathPrefix;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_model::visibility::{EventSubscription, PathRule};
-use slimfaas_scaler::explain::{FunctionState, Verdict};
-use slimfaas_table::view::{Address, Pod, PodState};
+use slimfaas_scaler::explain::{Explanation, FunctionState};
+use slimfaas_table::pod::{Pod, PodState};
+use slimfaas_table::view::Address;
 use slimfaas_table::{FunctionReport, Table};
+use tokio::task::unconstrained;
 
 use super::object::{Age, EdgeRow, GatewayRow, QueueRow, Summary};
 use super::rates::RequestRates;
@@ -54,7 +56,7 @@ fn reading() -> StatusReading {
     let row = |name: &str, state, text: &str| FunctionRow {
         function: table.view().route(name).cloned().expect("it was put"),
         now: NOW,
-        verdict: Verdict { state, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
+        verdict: Explanation { state, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
         unmet: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
         in_flight: 5,
         waiting: 0,
@@ -105,12 +107,12 @@ fn reading() -> StatusReading {
 }
 
 #[test]
-fn state_has_the_originals_fields_and_ours() {
+fn state_has_dotnet_and_dashboard_fields() {
     insta::assert_snapshot!(serde_json::to_string_pretty(&reading().state(true)).expect("it serializes"));
 }
 
 #[test]
-fn state_for_everybody_has_public_functions_and_nothing_of_the_cluster() {
+fn anonymous_state_has_public_functions_and_nothing_of_the_cluster() {
     let text = serde_json::to_string_pretty(&reading().public_state(true)).expect("it serializes");
     for hidden in ["reports", "10.1.2.3", "example/", "7c9d", "slimfaas-0", "stock", "paid", "admin", "web"] {
         assert!(!text.contains(hidden), "{hidden}: {text}");
@@ -170,10 +172,10 @@ impl Scene {
     }
 }
 
-/// What has been sent and not been read yet.
+/// Returns the chunks that were sent and not read yet.
 async fn unread(body: &mut Body) -> Vec<Bytes> {
     let mut chunks = Vec::new();
-    while let Ok(Some(frame)) = tokio::time::timeout(Duration::from_millis(1), body.frame()).await {
+    while let Ok(Some(frame)) = tokio::time::timeout(Duration::ZERO, unconstrained(body.frame())).await {
         chunks.extend(frame.expect("it does not fail").into_data());
     }
     chunks
@@ -237,7 +239,7 @@ async fn slow_viewer_gets_the_whole_state_once_it_reads_again() {
         scene.change("f0000", replicas);
     }
     let missed = events(&unread(&mut viewer).await);
-    assert_eq!(missed.len(), MESSAGES - 1, "the greeting takes a place too");
+    assert_eq!(missed.len(), MESSAGES - 1, "the greeting uses capacity too");
     scene.change("f0001", 7);
     scene.change("f0001", 8);
     let events = events(&unread(&mut viewer).await);
@@ -255,7 +257,7 @@ async fn viewers_without_a_token_do_not_displace_others() {
     let refused = scene.stream.open(client, Access::None, false).err();
     assert_eq!(refused, Some(Rejection::TooManyViewers { limit: 100 }));
     let mut viewer = scene.open(Access::Viewer, false);
-    // Another client takes the place of one of them.
+    // Another client evicts one of them.
     let mut other = scene.open(Access::None, false);
     scene.broadcast.step(true);
     assert_eq!(events(&unread(&mut viewer).await).len(), 1);

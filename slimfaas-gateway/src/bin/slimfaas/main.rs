@@ -26,15 +26,15 @@ use tokio::task::JoinSet;
 use why::WhyArguments;
 
 const EXIT_FAILURE: u8 = 1;
-/// The manifest of the local mode is invalid (as in the original).
+/// Exit code for an invalid local manifest, as in SlimFaas (.NET).
 const EXIT_MANIFEST: u8 = 2;
-/// The environment is invalid: `EX_USAGE` of sysexits.
+/// Exit code for an invalid environment: `EX_USAGE` of sysexits.
 const EXIT_CONFIG: u8 = 64;
-/// As in shells, for a program that cannot be started.
+/// Exit code for a command that cannot be executed, as in shells.
 const EXIT_NOT_STARTED: u8 = 127;
 
-/// For unfinished reads of the disk.
-const BLOCKING_END: Duration = Duration::from_secs(1);
+/// Maximum wait for blocking disk reads at exit.
+const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that needs them.
 ///
@@ -51,45 +51,45 @@ struct GatewayCli {
 enum GatewayCommand {
     /// Serve the functions of a cluster; options are environment variables (docs/configuration.md).
     Gateway,
-    /// Serve functions that run as processes of this machine.
+    /// Serve functions that run as local processes.
     #[command(subcommand)]
     Local(LocalCommand),
     /// Publish a CloudEvent to a gateway, and show the result of each delivery.
     ///
-    /// The exit code is 0 if every subscriber got it, else 1. Try it:
+    /// The exit code is 0 if every subscriber received the event, and 1 otherwise. Try it:
     /// `slimfaas publish com.example.report.due --source /nightly --data '{"day":"monday"}'`
     Publish(Box<PublishArguments>),
-    /// Say why a function is up, asleep or broken, and what has happened to it.
+    /// Explain why a function is awake, asleep or failing, and show its recent history.
     Why(WhyArguments),
     /// Run the example function.
     ExampleFunction {
-        /// Where to listen.
+        /// The port to listen on.
         #[arg(long, env = "PORT", default_value_t = 8080)]
         port: u16,
-        /// The name in its responses.
+        /// The name to show in responses.
         #[arg(long, env = "FUNCTION_NAME", default_value = "example")]
         name: String,
-        /// The replica's number, part of the name.
+        /// The replica index, appended to the name.
         #[arg(long, env = "SLIMFAAS_REPLICA_INDEX", default_value_t = 0)]
         replica: u32,
-        /// Milliseconds until it listens, to simulate a slow start.
+        /// Delay before listening, in milliseconds, to simulate a slow start.
         #[arg(long, env = "START_DELAY_MS", default_value_t = 0)]
         start_delay_ms: u64,
     },
     /// Run the example job, which prints words.
     ExampleJob {
         words: Vec<String>,
-        /// Milliseconds after each word.
+        /// Pause after each word, in milliseconds.
         #[arg(long, env = "PAUSE_MS", default_value_t = 0)]
         pause_ms: u64,
-        /// Its exit code.
+        /// The job's exit code.
         #[arg(long, env = "EXIT_CODE", default_value_t = 0)]
         exit_code: u8,
     },
-    /// Become the process of a replica; `local up` uses it.
+    /// Execute a replica's command; used internally by `local up`.
     #[command(name = child::SUBCOMMAND, hide = true)]
     LocalChild {
-        /// The child ends with the process of this number.
+        /// PID of the parent process; the child exits with it.
         parent: u32,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<OsString>,
@@ -105,7 +105,7 @@ enum LocalCommand {
         /// Delete the state of earlier runs.
         #[arg(long)]
         clean: bool,
-        /// Where to listen; 0.0.0.0 lets other machines call.
+        /// The address to listen on; 0.0.0.0 accepts calls from other machines.
         #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
         listen: IpAddr,
     },
@@ -118,7 +118,7 @@ enum LocalCommand {
 
 #[derive(Args)]
 struct ManifestFiles {
-    /// The manifest; later ones override earlier ones.
+    /// A manifest file; may be repeated, and later files override earlier ones.
     #[arg(short, long = "file", default_value = manifest::DEFAULT_FILE)]
     file: Vec<PathBuf>,
     /// A file of NAME=value lines that the manifest may refer to as ${NAME}.
@@ -158,14 +158,14 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(CliFailure { code, error }) => {
-            writeln!(io::stderr(), "slimfaas: {}", described(&error)).ok();
+            writeln!(io::stderr(), "slimfaas: {}", format_error(&error)).ok();
             ExitCode::from(code)
         }
     }
 }
 
-/// The error with its causes, without those that its text already contains.
-fn described(error: &anyhow::Error) -> String {
+/// Formats an error with its causes, omitting those that its message already contains.
+fn format_error(error: &anyhow::Error) -> String {
     error
         .chain()
         .skip(1)
@@ -249,7 +249,7 @@ fn local_validate(files: &ManifestFiles) -> Result<(), CliFailure> {
 /// Runs gateways; the local mode may have more than one.
 fn serve(runtime: tokio::runtime::Runtime, nodes: Vec<(Config, source::FunctionSource)>) -> Result<(), CliFailure> {
     let served = runtime.block_on(async {
-        // The others depend on the first one, so it must end last: each waits for the next one.
+        // The other gateways depend on the first, so they stop in reverse order: each waits for its successor.
         let mut running = JoinSet::new();
         let mut follower: Option<oneshot::Receiver<()>> = None;
         for (config, source) in nodes.into_iter().rev() {
@@ -284,7 +284,7 @@ fn serve(runtime: tokio::runtime::Runtime, nodes: Vec<(Config, source::FunctionS
         Ok(())
     });
     // Blocking work must not delay the exit.
-    runtime.shutdown_timeout(BLOCKING_END);
+    runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
     served
 }
 

@@ -28,13 +28,13 @@ pub(super) struct PublishArguments {
     /// The event's source: a URI, or any path.
     #[arg(long, default_value = "/slimfaas/cli")]
     source: String,
-    /// Unique among events of the source; random by default.
+    /// The event's ID, unique within its source; random by default.
     #[arg(long)]
     id: Option<String>,
     /// The subject within the source.
     #[arg(long)]
     subject: Option<String>,
-    /// A further attribute; may be given several times.
+    /// An additional attribute; may be repeated.
     #[arg(long = "attribute", value_name = "NAME=VALUE")]
     attributes: Vec<String>,
     /// The event's data.
@@ -54,8 +54,8 @@ pub(super) struct PublishArguments {
 pub(super) fn run(runtime: &Runtime, event: PublishArguments) -> Result<(), CliFailure> {
     let (to, timeout) = (event.to.clone(), Duration::from_secs(event.timeout));
     let event = cloud_event(event)?;
-    let answer = runtime.block_on(publisher::publish(&to, event, timeout)).map_err(anyhow::Error::from)?;
-    Ok(show(answer.status, &answer.body)?)
+    let response = runtime.block_on(publisher::publish(&to, event, timeout)).map_err(anyhow::Error::from)?;
+    Ok(show(response.status, &response.body)?)
 }
 
 fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {
@@ -90,13 +90,13 @@ fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// A line for each delivery. An error unless every one succeeded.
+/// Prints a line for each delivery. Fails unless all succeeded.
 fn show(status: StatusCode, body: &[u8]) -> anyhow::Result<()> {
-    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
     ensure!(status != StatusCode::NOT_FOUND, "no subscriber of this event accepts it from this caller");
-    let detail = answer["detail"].as_str().unwrap_or("the response has no details");
+    let detail = response["detail"].as_str().unwrap_or("the response has no details");
     ensure!(status == StatusCode::OK, "the gateway answered {status}: {detail}");
-    let deliveries = answer["Deliveries"].as_array().context("the response is not that of a gateway")?;
+    let deliveries = response["Deliveries"].as_array().context("the response is not from a gateway")?;
     let mut out = io::stdout();
     let mut failed = 0;
     for delivery in deliveries {

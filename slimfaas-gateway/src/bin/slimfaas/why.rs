@@ -1,4 +1,4 @@
-//! `slimfaas why`: says in the terminal why a function is as it is, and what has happened to it.
+//! `slimfaas why`: prints a function's state, the reason for it, and its recent history.
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
@@ -22,10 +22,10 @@ const ENTRIES_SHOWN: usize = 12;
 
 const WIDTH: usize = 80;
 
-/// Of the bars that show the parts of a cold start.
+/// Width of the cold start chart, in columns.
 const BAR: f64 = 40.0;
 
-/// Where `slimfaas local up` keeps its state, and its token for administrators.
+/// Directory in which `slimfaas local up` keeps its state and the admin token.
 const LOCAL_STATE: &str = ".slimfaas";
 const LOCAL_TOKEN: &str = "dashboard-token";
 
@@ -36,32 +36,32 @@ pub(super) struct WhyArguments {
     /// The gateway, as http://host:port.
     #[arg(long, env = "SLIMFAAS_URL", default_value = "http://localhost:30021")]
     url: Uri,
-    /// A file with the administrators' token; by default that of `slimfaas local up` in this directory.
+    /// A file with the admin token; defaults to the token of `slimfaas local up` in this directory.
     #[arg(long, env = "SLIMFAAS_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct HistoryResponse {
     state: String,
     reason: String,
-    cold_start: Option<ColdStart>,
+    cold_start: Option<ColdStartTimings>,
     entries: Vec<Entry>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ColdStart {
+struct ColdStartTimings {
     at: u64,
     milliseconds: f64,
     own_milliseconds: f64,
-    parts: Vec<Part>,
+    parts: Vec<PhaseTiming>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Part {
+struct PhaseTiming {
     name: String,
     milliseconds: f64,
 }
@@ -76,14 +76,14 @@ struct Entry {
 }
 
 pub(super) fn run(runtime: &Runtime, arguments: &WhyArguments) -> Result<(), CliFailure> {
-    let answer = ask(runtime, arguments)?;
+    let history = fetch_history(runtime, arguments)?;
     let out = io::stdout();
-    let text = Page { colors: out.is_terminal(), now: clock::unix_millis() }.render(&arguments.name, &answer);
+    let text = Page { colors: out.is_terminal(), now: clock::unix_millis() }.render(&arguments.name, &history);
     out.lock().write_all(text.as_bytes()).context("cannot write to standard output")?;
     Ok(())
 }
 
-fn ask(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<Answer> {
+fn fetch_history(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<HistoryResponse> {
     let WhyArguments { name, url, token_file } = arguments;
     let (address, host) = client::target(url)?;
     let mut request = Request::get(format!("/status-function/{name}/history")).header(header::HOST, host);
@@ -94,19 +94,19 @@ fn ask(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<Answer> {
     let request =
         request.body(Default::default()).with_context(|| format!("{name:?} is not the name of a function"))?;
     let response = runtime.block_on(client::send(&address, request, TIMEOUT)).with_context(|| {
-        format!("no gateway at {url}; start one with `slimfaas local up`, or name another one with --url")
+        format!("no gateway at {url}; start one with `slimfaas local up`, or select another with --url")
     })?;
     match response.status {
-        StatusCode::OK => serde_json::from_slice(&response.body).context("the response is not that of a gateway"),
+        StatusCode::OK => serde_json::from_slice(&response.body).context("the response is not from a gateway"),
         StatusCode::NOT_FOUND => bail!(
-            "the gateway at {url} knows no function {name:?}, or does not show it to this client; check the name \
-             (GET /status-functions lists all), and the administrators' token (--token-file)"
+            "function {name:?} does not exist at {url}, or is hidden from this client; check the name \
+             (GET /status-functions lists all) and the admin token (--token-file)"
         ),
         status => bail!("the gateway at {url} answered {status}"),
     }
 }
 
-/// The token of a local gateway is only sent to this machine.
+/// Reads the admin token. The token of `slimfaas local up` is used only for loopback URLs.
 fn token(file: Option<&Path>, url: &Uri) -> anyhow::Result<Option<String>> {
     let read = |path: &Path| fs::read_to_string(path).map(|text| text.lines().next().unwrap_or_default().to_owned());
     if let Some(file) = file {
@@ -125,23 +125,23 @@ struct Page {
 }
 
 impl Page {
-    fn render(&self, name: &str, answer: &Answer) -> String {
-        let (symbol, color) = match &*answer.state {
+    fn render(&self, name: &str, history: &HistoryResponse) -> String {
+        let (symbol, color) = match &*history.state {
             "Attention" => ("▲", 31),
             "Starting" => ("◐", 33),
             "Awake" => ("●", 32),
             _ => ("☾", 36),
         };
-        let state = answer.state.to_lowercase();
+        let state = history.state.to_lowercase();
         let mut text = format!("{} {} {state}\n", self.paint(symbol, color), self.paint(name, 1));
-        wrap(&answer.reason, "  ", &mut text);
-        if let Some(start) = &answer.cold_start {
+        wrap(&history.reason, "  ", &mut text);
+        if let Some(start) = &history.cold_start {
             text.push_str(&self.waterfall(start));
         }
-        if !answer.entries.is_empty() {
+        if !history.entries.is_empty() {
             text.push_str("\nWhat happened\n");
         }
-        for entry in answer.entries.iter().take(ENTRIES_SHOWN) {
+        for entry in history.entries.iter().take(ENTRIES_SHOWN) {
             let count = if entry.count > 1 { format!(" ({} times)", entry.count) } else { String::new() };
             let details = entry.details.as_ref().map_or_else(String::new, |details| format!(": {details}"));
             let mut lines = String::new();
@@ -151,8 +151,8 @@ impl Page {
         text
     }
 
-    /// A line for each part of the start that took time, with a bar from its begin to its end.
-    fn waterfall(&self, start: &ColdStart) -> String {
+    /// Renders a cold start as a waterfall chart, with one bar for each phase that took time.
+    fn waterfall(&self, start: &ColdStartTimings) -> String {
         let total = start.milliseconds.max(f64::MIN_POSITIVE);
         let mut text = format!(
             "\nLast cold start, {} ago: {}, of which the gateway took {}\n",
@@ -189,7 +189,7 @@ fn time(milliseconds: f64) -> String {
     }
 }
 
-/// Appends the text in lines of the terminal's width.
+/// Appends `text`, wrapped at [`WIDTH`] columns.
 fn wrap(text: &str, indent: &str, out: &mut String) {
     let mut width = WIDTH;
     for word in text.split_whitespace() {
@@ -203,7 +203,7 @@ fn wrap(text: &str, indent: &str, out: &mut String) {
         } else {
             out.push(' ');
         }
-        // Messages of a cluster may contain anything, also commands for the terminal.
+        // Messages from the cluster are untrusted and may contain terminal escape sequences.
         out.extend(word.chars().filter(|symbol| !symbol.is_control()));
         width += length;
     }
@@ -216,18 +216,18 @@ mod tests {
 
     #[test]
     fn page_fits_a_terminal() {
-        let part = |name: &str, milliseconds| Part { name: name.to_owned(), milliseconds };
+        let part = |name: &str, milliseconds| PhaseTiming { name: name.to_owned(), milliseconds };
         let entry = |at, count, text: &str, details: Option<&str>| Entry {
             at,
             count,
             text: text.to_owned(),
             details: details.map(str::to_owned),
         };
-        let answer = Answer {
+        let history = HistoryResponse {
             state: "Attention".to_owned(),
             reason: "Cannot start for 11 min: image registry.example.com/team/reports:2.4 not found. 4 requests wait."
                 .to_owned(),
-            cold_start: Some(ColdStart {
+            cold_start: Some(ColdStartTimings {
                 at: 1_000,
                 milliseconds: 1800.5,
                 own_milliseconds: 1.1,
@@ -243,7 +243,7 @@ mod tests {
                 entry(100_000, 12, "Image registry.example.com/team/reports:2.4 not found, as far as is known.", None),
             ],
         };
-        insta::assert_snapshot!(Page { colors: false, now: 661_000 }.render("reports", &answer));
+        insta::assert_snapshot!(Page { colors: false, now: 661_000 }.render("reports", &history));
     }
 
     #[test]

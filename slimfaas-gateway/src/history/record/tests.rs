@@ -1,13 +1,13 @@
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_runtime::clock;
 use slimfaas_scaler::decide::Reason;
-use slimfaas_table::view::Pod;
+use slimfaas_table::pod::Pod;
 use slimfaas_table::{FunctionReport, Table};
 
 use super::*;
 
-/// One function and its record, while time passes.
-struct World {
+/// One function and its record, with a simulated clock.
+struct Fixture {
     table: Arc<Table>,
     report: FunctionReport,
     record: FunctionRecord,
@@ -15,7 +15,7 @@ struct World {
     leads: bool,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let report = FunctionReport {
             id: FunctionId::new("shop", "catalog"),
@@ -31,7 +31,7 @@ impl World {
         Self { table: Table::new("shop"), report, record: FunctionRecord::default(), now, leads: true }
     }
 
-    /// A second later, the table shows these pods, and the scaler decides.
+    /// Advances the clock by one second, then records a scaler pass with these pods.
     fn pass(&mut self, requested: u32, pods: &[PodState], decision: Decision) {
         self.now = HistoryTime { at: self.now.at + Duration::from_secs(1), millis: self.now.millis + 1000 };
         self.report.replicas_requested = requested;
@@ -48,7 +48,7 @@ impl World {
         self.record.observe(&function, &decision, self.leads, self.now);
     }
 
-    /// What was recorded, the oldest first.
+    /// Returns the recorded texts, oldest first.
     fn texts(&self) -> Vec<String> {
         let text = |entry: &HistoryEntry| match &entry.details {
             Some(details) => format!("{} ({details})", entry.text),
@@ -65,82 +65,83 @@ fn wants(replicas: u32, reason: Reason) -> Decision {
 
 #[test]
 fn names_the_decision_that_scaled() {
-    let mut world = World::new();
-    world.pass(0, &[], wants(0, Reason::Idle));
-    world.pass(0, &[], wants(1, Reason::WaitingRequests));
-    world.pass(1, &[PodState::Starting], wants(1, Reason::WaitingRequests));
-    world.pass(1, &[PodState::Ready], wants(1, Reason::Call));
-    world.pass(1, &[PodState::Ready], wants(0, Reason::Idle));
-    world.pass(0, &[], wants(0, Reason::Idle));
+    let mut fixture = Fixture::new();
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    fixture.pass(0, &[], wants(1, Reason::WaitingRequests));
+    fixture.pass(1, &[PodState::Starting], wants(1, Reason::WaitingRequests));
+    fixture.pass(1, &[PodState::Ready], wants(1, Reason::Call));
+    fixture.pass(1, &[PodState::Ready], wants(0, Reason::Idle));
+    fixture.pass(0, &[], wants(0, Reason::Idle));
     let expected =
         ["Scaled from 0 to 1 (a request waits for it)", "Replica ready", "Scaled from 1 to 0 (it is not in use)"];
-    assert_eq!(world.texts(), expected);
-    let steps: Vec<_> = world.record.steps().iter().map(|step| (step.requested, step.ready)).collect();
+    assert_eq!(fixture.texts(), expected);
+    let steps: Vec<_> = fixture.record.steps().iter().map(|step| (step.requested, step.ready)).collect();
     assert_eq!(steps, [(0, 0), (1, 0), (1, 1), (0, 0)]);
-    assert_eq!(world.record.unchanged_since(), Some(world.now.millis));
+    assert_eq!(fixture.record.unchanged_since(), Some(fixture.now.millis));
 }
 
 #[test]
-fn only_the_leader_blames_others() {
+fn only_the_leader_attributes_scaling_to_other_clients() {
     for (leads, expected) in [(true, "Scaled from 0 to 3 (by another client)"), (false, "Scaled from 0 to 3")] {
-        let mut world = World { leads, ..World::new() };
-        world.pass(0, &[], wants(0, Reason::Idle));
-        world.pass(3, &[], wants(0, Reason::Idle));
-        assert_eq!(world.texts(), [expected]);
-        assert_eq!(world.record.seen().unwrap().scaled_by_others, leads);
+        let mut fixture = Fixture { leads, ..Fixture::new() };
+        fixture.pass(0, &[], wants(0, Reason::Idle));
+        fixture.pass(3, &[], wants(0, Reason::Idle));
+        assert_eq!(fixture.texts(), [expected]);
+        assert_eq!(fixture.record.seen().unwrap().scaled_by_others, leads);
     }
 }
 
 #[test]
 fn follower_knows_why_the_leader_scaled() {
-    let mut world = World { leads: false, ..World::new() };
-    world.pass(0, &[], wants(0, Reason::Idle));
+    let mut fixture = Fixture { leads: false, ..Fixture::new() };
+    fixture.pass(0, &[], wants(0, Reason::Idle));
     // The table shows the replicas before this gateway knows of the request.
-    world.pass(1, &[], wants(1, Reason::WaitingRequests));
+    fixture.pass(1, &[], wants(1, Reason::WaitingRequests));
     let ends = Decision { needed_for: Some(Duration::from_millis(1500)), ..wants(1, Reason::Call) };
-    world.pass(1, &[PodState::Ready], ends.clone());
-    world.pass(0, &[], ends);
-    let texts = world.texts();
+    fixture.pass(1, &[PodState::Ready], ends.clone());
+    fixture.pass(0, &[], ends);
+    let texts = fixture.texts();
     assert_eq!(texts.first().unwrap(), "Scaled from 0 to 1 (a request waits for it)");
     assert_eq!(texts.last().unwrap(), "Scaled from 1 to 0 (it is not in use)");
 }
 
 #[test]
 fn failure_lasts_until_a_replica_is_ready() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let wake = || wants(1, Reason::WaitingRequests);
     let failed = PodState::Failed("CrashLoopBackOff".to_owned());
-    world.pass(1, &[PodState::Starting], wake());
-    world.pass(1, std::slice::from_ref(&failed), wake());
-    let since = world.now.millis;
-    world.pass(1, &[PodState::Starting], wake());
-    world.pass(1, &[failed], wake());
-    let lasts = |world: &World| world.record.seen().unwrap().failure.as_ref().map(|f| f.at(world.now.millis).lasts);
-    assert_eq!(lasts(&world), Some(Duration::from_millis(world.now.millis - since)));
-    assert_eq!(world.texts(), ["Its process ended with exit code 1."]);
-    world.pass(1, &[PodState::Ready], wake());
-    assert_eq!(lasts(&world), None);
+    fixture.pass(1, &[PodState::Starting], wake());
+    fixture.pass(1, std::slice::from_ref(&failed), wake());
+    let since = fixture.now.millis;
+    fixture.pass(1, &[PodState::Starting], wake());
+    fixture.pass(1, &[failed], wake());
+    let lasts =
+        |fixture: &Fixture| fixture.record.seen().unwrap().failure.as_ref().map(|f| f.at(fixture.now.millis).lasts);
+    assert_eq!(lasts(&fixture), Some(Duration::from_millis(fixture.now.millis - since)));
+    assert_eq!(fixture.texts(), ["Its process ended with exit code 1."]);
+    fixture.pass(1, &[PodState::Ready], wake());
+    assert_eq!(lasts(&fixture), None);
 }
 
 #[test]
 fn shows_what_changed_in_the_template() {
-    let mut world = World::new();
-    world.pass(0, &[], wants(0, Reason::Idle));
-    world.report.image = Some("catalog:2".into());
-    world.report.spec = Arc::new(FunctionSpec { replicas_min: 1, ..FunctionSpec::default() });
-    world.pass(0, &[], wants(0, Reason::Idle));
+    let mut fixture = Fixture::new();
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    fixture.report.image = Some("catalog:2".into());
+    fixture.report.spec = Arc::new(FunctionSpec { replicas_min: 1, ..FunctionSpec::default() });
+    fixture.pass(0, &[], wants(0, Reason::Idle));
     let expected = ["Image changed (from catalog:1 to catalog:2)", "Annotations changed (ReplicasMin from 0 to 1)"];
-    assert_eq!(world.texts(), expected);
+    assert_eq!(fixture.texts(), expected);
 }
 
 #[test]
-fn equal_entries_become_one() {
+fn merges_equal_entries() {
     let mut record = FunctionRecord::default();
     let mut add = |at, text: &str| record.add(at, HistoryKind::Errors, text.to_owned(), None, 2);
     add(1000, "a");
     add(2000, "a");
     add(3000, "b");
-    // Noticed late.
+    // This entry arrives out of order.
     add(2500, "a");
     add(3000 + MERGED_WITHIN_MS + 1, "b");
     let entries = record.entries.iter().map(|entry| (entry.first, entry.at, entry.count, &*entry.text));
@@ -150,7 +151,7 @@ fn equal_entries_become_one() {
 }
 
 #[test]
-fn keeps_its_limits() {
+fn enforces_its_limits() {
     let mut record = FunctionRecord::default();
     for at in 0..1000 {
         record.add(at * 1000, HistoryKind::Job, format!("{at}{}", "é".repeat(TEXT_MAX)), None, 1);

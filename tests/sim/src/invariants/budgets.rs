@@ -1,5 +1,5 @@
-//! No function has more elements running or awaiting their callback than slots. A lowered budget revokes nothing, so that
-//! their number may remain above it, but must not grow.
+//! No function has more requests running or awaiting their callback than slots. A lowered budget revokes nothing,
+//! so their number may remain above it, but must not grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ struct Account {
 #[derive(Default)]
 pub(super) struct Budgets {
     /// The last two readings.
-    accounts: BTreeMap<Of, (Account, Option<Account>)>,
+    accounts: BTreeMap<NodeFunction, (Account, Option<Account>)>,
 }
 
 /// A node and a function.
-type Of = (Arc<str>, Arc<str>);
+type NodeFunction = (Arc<str>, Arc<str>);
 
 impl Budgets {
     pub(super) fn check(&mut self, seen: &Seen<'_>, logs: &Logs) -> Verdict {
@@ -43,7 +43,7 @@ impl Budgets {
             let most = u64::from(slots).max(before.busy);
             if last.busy > most {
                 let problem = format!(
-                    "{} has {} busy elements of {} after entry {}, with at most {most} slots since entry {}",
+                    "{} has {} busy requests of {} after entry {}, with at most {most} slots since entry {}",
                     seen.node.name, last.busy, queue.id.name, last.index, before.index
                 );
                 return violated("budgets", problem);

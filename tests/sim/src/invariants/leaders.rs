@@ -1,5 +1,5 @@
 //! A leadership belongs to one process: a restarted node does not continue the term that it led, because its log may
-//! lack entries that it had sent (see `store/raft/log.rs`).
+//! lack entries that it had sent (see `raft/log.rs` in the store).
 //!
 //! A term may have several leaders: openraft orders leaderships by term and node, and within a term a node with a
 //! greater id replaces one with a smaller id. `logs` checks that they do not contradict each other.
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use super::{Seen, Verdict, violated};
 
-/// Each process has a new address.
+/// The leading process by term and node, identified by its address, which changes with each restart.
 #[derive(Default)]
 pub(super) struct Leaders(BTreeMap<(u64, u64), SocketAddr>);
 

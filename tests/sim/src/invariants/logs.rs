@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use slimfaas_store::state::entry::decode_entry;
 use slimfaas_store::state::queue::command::Command;
-use slimfaas_store::state::snapshot::{Position, chunk_at};
+use slimfaas_store::state::snapshot::{SnapshotPosition, chunk_at};
 use slimfaas_store::state::tables::TableReader;
 
 use super::{Seen, Verdict, violated};
@@ -32,8 +32,8 @@ impl Logs {
                 return violated("logs", problem);
             }
         }
-        let Some(whole) = &applied.whole else { return Ok(()) };
-        let (index, sum) = (applied.index, whole.sum);
+        let Some(full_state) = &applied.full_state else { return Ok(()) };
+        let (index, sum) = (applied.index, full_state.sum);
         let (known, first) = self.states.entry(index).or_insert_with(|| (sum, seen.node.name.to_string()));
         if *known != sum {
             let problem = format!("{} has another state after entry {index} than {first}", seen.node.name);
@@ -60,10 +60,10 @@ impl Logs {
     }
 }
 
-/// Of the whole state, independent of where its requests are.
+/// Returns a checksum of the whole state, independent of where its requests are stored.
 pub(super) fn sum(state: &impl TableReader) -> Result<u32, String> {
     let mut hasher = crc32fast::Hasher::new();
-    let mut next = Some(Position::start());
+    let mut next = Some(SnapshotPosition::start());
     while let Some(position) = next {
         let chunk;
         (chunk, next) = chunk_at(state, &position).map_err(|error| error.to_string())?;

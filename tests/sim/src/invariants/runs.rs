@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_store::state::entry::decode_entry;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
@@ -15,18 +15,18 @@ use crate::oracle::Oracle;
 
 #[derive(Default)]
 pub(super) struct Runs {
-    started: BTreeSet<RequestId>,
-    /// Deleted by an operator. The gateway may learn of it only when it tries to start the run.
-    vanished: BTreeSet<RequestId>,
-    refused: BTreeSet<RequestId>,
+    started: BTreeSet<RunId>,
+    /// Runs deleted by an operator. The gateway may notice only when it tries to start one.
+    vanished: BTreeSet<RunId>,
+    refused: BTreeSet<RunId>,
     /// The schedule and instant of each run that a schedule proposed.
-    firings: BTreeMap<RequestId, Firing>,
+    firings: BTreeMap<RunId, Firing>,
     /// The run that was started for each instant.
-    fired: BTreeMap<Firing, RequestId>,
+    fired: BTreeMap<Firing, RunId>,
 }
 
 /// A schedule and an instant, in milliseconds.
-type Firing = (RequestId, u64);
+type Firing = (ScheduleId, u64);
 
 impl Runs {
     pub(super) fn check_event(&mut self, oracle: &Oracle, event: &Event) -> Verdict {
@@ -44,14 +44,14 @@ impl Runs {
         }
     }
 
-    fn started(&mut self, oracle: &Oracle, run: RequestId, active: u64, most: u64) -> Verdict {
+    fn started(&mut self, oracle: &Oracle, run: RunId, active: u64, most: u64) -> Verdict {
         if !self.started.insert(run) && !self.vanished.contains(&run) {
             return violated("runs", format!("{run} was started again"));
         }
         if active > most {
             return violated("runs", format!("{active} are started with {run}, of {most} that may be"));
         }
-        if oracle.runs.get(&run).is_some_and(|life| !life.may_be_stored) {
+        if oracle.runs.get(&run).is_some_and(|history| !history.may_be_stored) {
             return violated("runs", format!("{run} was started; it was not accepted"));
         }
         let Some(firing) = self.firings.get(&run) else { return Ok(()) };
@@ -76,9 +76,9 @@ impl Runs {
     }
 
     pub(super) fn end(&self, node: &str, view: &JobsView, oracle: &Oracle) -> Verdict {
-        for (id, life) in &oracle.runs {
-            let had_its_turn = self.started.contains(id) || self.vanished.contains(id) || self.refused.contains(id);
-            if life.is_acknowledged && !had_its_turn && !life.may_be_deleted {
+        for (id, history) in &oracle.runs {
+            let was_handled = self.started.contains(id) || self.vanished.contains(id) || self.refused.contains(id);
+            if history.is_acknowledged && !was_handled && !history.may_be_deleted {
                 return violated("runs", format!("{id} was acknowledged and never started"));
             }
         }

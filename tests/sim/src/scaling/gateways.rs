@@ -1,4 +1,4 @@
-//! The demand rule on one or more gateways, which tell each other each second what they counted.
+//! The demand rule on one or more gateways, which exchange their counters every second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,27 +8,27 @@ use slimfaas_scaler::demand::{Demand, DemandMemory, needed};
 use crate::rng::SharedRng;
 use crate::scaling::replicas::{Autoscaler, GatewayCounts, Observation, REPLICAS_MAX};
 
-/// Counts of a peer that are older make the load incomplete.
+/// Age in seconds after which a peer's counters are stale and the load is incomplete.
 const SILENT: f64 = 6.0;
 /// Seconds without calls after which a function sleeps.
 const IDLE_TIMEOUT: f64 = 300.0;
 
-/// How gateways hear of each other.
+/// The conditions under which gateways exchange counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Peers {
     /// Seconds until a message arrives.
     pub delay: usize,
-    /// Part of the messages that does not arrive.
+    /// Fraction of the messages that are lost.
     pub lost: f64,
     /// Seconds until the next gateway leads; `None`: the first one always does.
     pub term: Option<f64>,
 }
 
-/// Each gateway keeps a memory; the leader's answer counts.
+/// Gateways that each evaluate the rule; the leader's result applies.
 pub struct Gateways {
     peers: Peers,
     rng: SharedRng,
-    /// What all have counted, for each of the last seconds.
+    /// Counters of all gateways for each of the last seconds.
     counted: VecDeque<Vec<GatewayCounts>>,
     nodes: Vec<Node>,
 }
@@ -36,7 +36,7 @@ pub struct Gateways {
 #[derive(Default)]
 struct Node {
     memory: DemandMemory,
-    /// By gateway, with the time of the message.
+    /// Last counters received from each gateway, with their time of arrival.
     received: Vec<(f64, GatewayCounts)>,
 }
 
@@ -71,12 +71,12 @@ impl Autoscaler for Gateways {
             }
             let replicas = needed(&demand(seen, &node.received), &mut node.memory).replicas;
             if this == leader {
-                // `scaler/authority.rs` allows no step down then.
+                // The scaler does not scale down while the load is incomplete.
                 let is_incomplete = node.received.iter().any(|(at, _)| seen.now - at > SILENT);
                 answer = if is_incomplete { replicas.max(seen.replicas_requested) } else { replicas };
             }
         }
-        // `scaler/decide.rs` keeps a function awake until its inactivity timeout.
+        // The scaler keeps a function awake until its inactivity timeout.
         Some(answer.max(u32::from(seen.since_call < IDLE_TIMEOUT)))
     }
 }
@@ -85,7 +85,7 @@ fn demand(seen: &Observation<'_>, received: &[(f64, GatewayCounts)]) -> Demand {
     let counts = || received.iter().map(|(_, counts)| counts);
     Demand {
         at: Duration::from_secs_f64(seen.now),
-        came: counts().map(|counts| counts.came).sum(),
+        arrived: counts().map(|counts| counts.arrived).sum(),
         ended: counts().map(|counts| counts.ended).sum(),
         busy: Duration::from_secs_f64(counts().map(|counts| counts.busy).sum()),
         in_flight: counts().map(|counts| counts.in_flight).sum(),
@@ -94,7 +94,7 @@ fn demand(seen: &Observation<'_>, received: &[(f64, GatewayCounts)]) -> Demand {
         replicas_ready: seen.replicas_ready,
         start_up: seen.start_up.map(Duration::from_secs_f64),
         slots_per_replica: seen.setup.limit,
-        slots_in_all: None,
+        slots_per_function: None,
         replicas_min: seen.setup.replicas_min,
         replicas_max: REPLICAS_MAX,
         has_peers: received.len() > 1,

@@ -1,8 +1,7 @@
-//! One function with its replicas and its calls, and an autoscaler that is asked again and again.
+//! A discrete-event simulation of one function with its replicas, its calls and an autoscaler.
 //!
-//! Calls share the processor of their replica: each runs at full speed while at most `cores` run beside each other, else
-//! at a fair part. Calls beyond the owner's limit wait at the gateway, first come, first served. All autoscalers get the
-//! same gateway. With several gateways, calls come through any of them, and each counts its own; the queue is common.
+//! Calls share the CPU of their replica: up to `cores` of them run at full speed, more get equal shares. Calls beyond
+//! the concurrency limit wait in a FIFO queue. With several gateways, each counts its own calls; the queue is shared.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -17,10 +16,10 @@ pub struct Setup {
     pub start_up: f64,
     /// Calls that a replica runs at full speed.
     pub cores: f64,
-    /// `NumberParallelRequestPerPod`.
+    /// Concurrency limit per replica (`NumberParallelRequestPerPod`).
     pub limit: Option<u32>,
     pub replicas_min: u32,
-    /// All calls need one thing that works on so many at a time: a database.
+    /// Capacity, in concurrent calls, of a database that all calls share.
     pub database: Option<f64>,
     pub gateways: usize,
 }
@@ -33,10 +32,10 @@ impl Default for Setup {
 
 pub const REPLICAS_MAX: u32 = 200;
 
-/// What one gateway counts: sums, and calls at this moment.
+/// One gateway's counters and gauges.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GatewayCounts {
-    pub came: u64,
+    pub arrived: u64,
     pub ended: u64,
     /// Slot-seconds.
     pub busy: f64,
@@ -44,7 +43,7 @@ pub struct GatewayCounts {
     pub waiting: u32,
 }
 
-/// What an autoscaler can know.
+/// The inputs of an autoscaler.
 #[derive(Debug)]
 pub struct Observation<'a> {
     pub now: f64,
@@ -55,7 +54,7 @@ pub struct Observation<'a> {
     pub cpu_seconds: f64,
     pub replicas_requested: u32,
     pub replicas_ready: u32,
-    /// Median of the last starts.
+    /// Median of the recent startup times, in seconds.
     pub start_up: Option<f64>,
     pub since_call: f64,
 }
@@ -70,62 +69,62 @@ impl Observation<'_> {
 pub trait Autoscaler {
     /// Seconds between two decisions.
     fn interval(&self) -> f64;
-    /// `None` leaves the replicas as they are.
+    /// Returns the desired replicas, or `None` for no change.
     fn decide(&mut self, observation: &Observation<'_>) -> Option<u32>;
 }
 
-/// How well the calls were served, and what it cost.
+/// Quality of service and cost of one simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Service {
-    /// Part of the calls that lost more than a second.
+    /// Fraction of the calls that were delayed by more than a second.
     pub late: f64,
-    /// The time that one of a hundred calls lost, or more.
+    /// The 99th percentile of the delay, in seconds.
     pub p99: f64,
     pub replica_hours: f64,
-    /// How often the number of replicas was changed.
+    /// Number of changes of the replica count.
     pub changes: f64,
 }
 
 /// Simulates all `arrivals` and two more minutes.
 pub fn simulate(setup: Setup, arrivals: &[Arrival], autoscaler: &mut dyn Autoscaler, seed: u64) -> Service {
     let end = arrivals.last().map_or(0.0, |last| last.at) + 120.0;
-    let mut site = Site::new(setup, seed);
-    site.scale(setup.replicas_min);
-    site.schedule(0.0, Occurrence::Decision);
+    let mut model = FunctionModel::new(setup, seed);
+    model.scale(setup.replicas_min);
+    model.schedule(0.0, Occurrence::Decision);
     let mut arrivals = arrivals.iter().peekable();
     loop {
-        let next_event = site.events.peek().map_or(f64::INFINITY, |event| event.at);
+        let next_event = model.events.peek().map_or(f64::INFINITY, |event| event.at);
         let arrival = arrivals.next_if(|arrival| arrival.at <= next_event);
         let now = arrival.map_or(next_event, |arrival| arrival.at);
         if now > end {
-            return site.result(end);
+            return model.result(end);
         }
-        site.advance(now);
+        model.advance(now);
         if let Some(arrival) = arrival {
-            site.arrive(arrival.work);
+            model.arrive(arrival.work);
             continue;
         }
-        match site.events.pop().map(|event| event.what) {
-            Some(Occurrence::End { worker, version }) if version == site.replicas[worker].version => site.end(worker),
-            Some(Occurrence::Ready(replica)) => site.ready(replica),
+        match model.events.pop().map(|event| event.what) {
+            Some(Occurrence::End { worker, version }) if version == model.replicas[worker].version => model.end(worker),
+            Some(Occurrence::Ready(replica)) => model.ready(replica),
             Some(Occurrence::Decision) => {
-                if let Some(replicas) = site.ask(autoscaler) {
-                    site.scale(replicas);
+                if let Some(replicas) = model.ask(autoscaler) {
+                    model.scale(replicas);
                 }
-                site.schedule(now + autoscaler.interval(), Occurrence::Decision);
+                model.schedule(now + autoscaler.interval(), Occurrence::Decision);
             }
             Some(Occurrence::End { .. }) | None => {}
         }
     }
 }
 
-struct Site {
+struct FunctionModel {
     setup: Setup,
     rng: SharedRng,
     now: f64,
-    /// All that there ever were; the first one is the database.
+    /// All replicas ever created; index 0 is the database.
     replicas: Vec<Worker>,
-    /// Those that were not given up.
+    /// Indices of the replicas that were not scaled down.
     current: Vec<usize>,
     queue: VecDeque<Waiting>,
     events: BinaryHeap<Timed<Occurrence>>,
@@ -150,10 +149,10 @@ struct Worker {
     in_flight: u32,
     /// Calls by the `progress` at which they end.
     running: BinaryHeap<Timed<Running>>,
-    /// Seconds of work that a call has got which runs since the beginning.
+    /// Seconds of work that a call running since the start would have received.
     progress: f64,
     progress_at: f64,
-    /// Of the schedule: only the last scheduled end is true.
+    /// Version of the scheduled completion; events with an older version are stale.
     version: u64,
 }
 
@@ -191,7 +190,7 @@ impl Worker {
 
 #[derive(Clone, Copy)]
 struct Waiting {
-    came: f64,
+    arrived: f64,
     work: f64,
     gateway: usize,
 }
@@ -207,7 +206,7 @@ enum Occurrence {
     Decision,
 }
 
-/// The earliest is the greatest, as a heap wants it.
+/// A heap entry, ordered so that the earliest is popped first.
 struct Timed<T> {
     at: f64,
     order: u64,
@@ -236,7 +235,7 @@ impl<T> Eq for Timed<T> {}
 
 const DATABASE: usize = 0;
 
-impl Site {
+impl FunctionModel {
     fn new(setup: Setup, seed: u64) -> Self {
         Self {
             setup,
@@ -317,17 +316,17 @@ impl Site {
     fn arrive(&mut self, work: f64) {
         let gateway =
             if self.gateways.len() > 1 { self.rng.within(1..=self.gateways.len() as u64) as usize - 1 } else { 0 };
-        self.gateways[gateway].came += 1;
+        self.gateways[gateway].arrived += 1;
         self.last_call = self.now;
         self.gateways[gateway].waiting += 1;
-        self.queue.push_back(Waiting { came: self.now, work, gateway });
+        self.queue.push_back(Waiting { arrived: self.now, work, gateway });
         self.send();
         if !self.queue.is_empty() && self.current.is_empty() {
             self.scale(1);
         }
     }
 
-    /// Sends what waits to the replicas with the fewest calls.
+    /// Dispatches waiting calls to the replicas with the fewest calls.
     fn send(&mut self) {
         while !self.queue.is_empty() {
             let ready = self.current.iter().copied().filter(|replica| self.replicas[*replica].is_ready);
@@ -376,7 +375,7 @@ impl Site {
         self.gateways[call.gateway].in_flight -= 1;
         self.gateways[call.gateway].ended += 1;
         self.last_call = self.now;
-        self.losses.push((self.now - call.came - call.work).max(0.0));
+        self.losses.push((self.now - call.arrived - call.work).max(0.0));
         self.schedule_end(worker);
         let replica = &self.replicas[replica];
         if replica.is_gone && replica.in_flight == 0 {
@@ -398,7 +397,7 @@ impl Site {
         let left = self.current.iter().map(|replica| end - self.replicas[*replica].requested_at);
         self.replica_seconds += left.sum::<f64>();
         // Calls that never got a replica have lost all the time until the end.
-        self.losses.extend(self.queue.iter().map(|call| end - call.came));
+        self.losses.extend(self.queue.iter().map(|call| end - call.arrived));
         self.losses.sort_by(f64::total_cmp);
         let calls = self.losses.len();
         let late = calls - self.losses.partition_point(|lost| *lost <= 1.0);

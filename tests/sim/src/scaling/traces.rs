@@ -1,4 +1,4 @@
-//! Made-up calls to a function: when each comes, and how much work it is.
+//! Synthetic traces: the arrival time and the work of each call.
 
 use std::f64::consts::PI;
 use std::ops::Range;
@@ -81,7 +81,7 @@ pub fn short_or_long(short: f64, long: f64) -> impl Fn(&SharedRng) -> f64 {
 }
 
 fn uniform(rng: &SharedRng) -> f64 {
-    rng.roll(|rng| rand::Rng::sample(rng, Standard))
+    rng.sample(|rng| rand::Rng::sample(rng, Standard))
 }
 
 fn exponential(rng: &SharedRng, mean: f64) -> f64 {

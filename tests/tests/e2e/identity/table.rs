@@ -1,26 +1,26 @@
-//! Who gets what: each cell of the table, on each node.
+//! The expected result for each caller, function and route, checked on each node.
 
 use anyhow::{Result, ensure};
 
-use super::scene::{CALLERS, PATH, Scene};
+use super::topology::{CALLERS, PATH, Topology};
 
-/// How to get to a function.
+/// A network path to a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
-    /// By the gateway's Service; from outside by its NodePort.
+    /// The gateway's Service, or its NodePort from outside.
     Gateway,
-    /// By the function's own Service; from outside by its NodePort.
+    /// The function's own Service, or its NodePort from outside.
     Service,
-    /// To its pod's address, on each node.
+    /// The address of the function's pod on each node.
     Pod,
 }
 
 use Route::{Gateway, Pod, Service};
 
-/// Where a SYN is dropped.
+/// Result of a request whose SYN is dropped.
 const NO: &str = "ignored";
 
-/// What each of [`CALLERS`] gets: the status of the answer, or nothing.
+/// Expected result for each of [`CALLERS`]: an HTTP status, or [`NO`].
 #[rustfmt::skip]
 const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
     //                    neighbour  excluded untrusted host-net. watched  foreign  node     outside
@@ -30,7 +30,7 @@ const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
     ("private", Gateway, ["200",     "404",   "404",    "200",    "404",   "404",   "404",   "404"]),
     ("private", Service, ["200",     NO,      NO,       "200",    NO,      NO,      "200",   NO]),
     ("private", Pod,     ["200",     NO,      NO,       "200",    NO,      NO,      "200",   NO]),
-    // Public, with this path private: the gateway's matter alone.
+    // Public, with this path private: only the gateway enforces that.
     ("mixed",   Gateway, ["200",     "404",   "404",    "200",    "404",   "404",   "404",   "404"]),
     ("mixed",   Service, ["200",     "200",   "200",    "200",    "200",   "200",   "200",   "200"]),
     ("mixed",   Pod,     ["200",     "200",   "200",    "200",    "200",   "200",   "200",   "200"]),
@@ -44,25 +44,25 @@ const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
     ("closed",  Pod,     [NO,        NO,      NO,       NO,       NO,      NO,      "200",   NO]),
 ];
 
-/// Compares every cell, and says all that differ. `forwarded` is what requests say of where they come from.
-pub(super) fn check(scene: &mut Scene, forwarded: &str) -> Result<()> {
+/// Checks every cell and reports all mismatches. `forwarded` is the origin that the requests claim in their headers.
+pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
     let mut wrong = Vec::new();
     for (target, route, expected) in TABLE {
         let path = if *route == Gateway { format!("/function/{target}{PATH}") } else { PATH.to_owned() };
-        // A pod on each node; a Service takes whom it likes.
+        // Pods are addressed on each node; a Service picks its own endpoint.
         for node in 0..if *route == Pod { 2 } else { 1 } {
             let inside = match route {
-                Gateway => scene.fixture.address,
-                Service => scene.service(target)?.inside,
-                Pod => scene.pod(target, node)?.at(8080),
+                Gateway => topology.fixture.address,
+                Service => topology.service(target)?.inside,
+                Pod => topology.pod(target, node)?.at(8080),
             };
             let outside = match route {
-                Gateway => scene.service("slimfaas")?.outside,
-                Service => scene.service(target)?.outside,
+                Gateway => topology.service("slimfaas")?.outside,
+                Service => topology.service(target)?.outside,
                 Pod => [inside; 2],
             };
             column(
-                scene,
+                topology,
                 &format!("{target} {route:?} {node}"),
                 expected,
                 inside,
@@ -72,19 +72,19 @@ pub(super) fn check(scene: &mut Scene, forwarded: &str) -> Result<()> {
             )?;
         }
     }
-    // Only gateways and agents have business there.
+    // Only gateways and agents may connect to the peer port.
     for node in 0..2 {
-        let peer_port = scene.gateway_pod(node)?.at(3262);
+        let peer_port = topology.gateway_pod(node)?.at(3262);
         let name = format!("peer port {node}");
-        column(scene, &name, &[NO; CALLERS.len()], peer_port, [peer_port; 2], "/ -", &mut wrong)?;
+        column(topology, &name, &[NO; CALLERS.len()], peer_port, [peer_port; 2], "/ -", &mut wrong)?;
     }
     ensure!(wrong.is_empty(), "with {forwarded} as its origin:\n{}", wrong.join("\n"));
     Ok(())
 }
 
-/// All callers at once: who is ignored takes its time.
+/// Sends the request from all callers concurrently, since each dropped connection has to time out.
 fn column(
-    scene: &mut Scene,
+    topology: &mut Topology,
     name: &str,
     expected: &[&str],
     inside: std::net::SocketAddr,
@@ -92,16 +92,16 @@ fn column(
     request: &str,
     wrong: &mut Vec<String>,
 ) -> Result<()> {
-    for caller in &mut scene.callers {
+    for caller in &mut topology.callers {
         let address = if caller.kind == "outside" { outside[caller.node] } else { inside };
         caller.actor.begin(&format!("get {address} {request}"))?;
     }
-    for caller in &mut scene.callers {
+    for caller in &mut topology.callers {
         let got = caller.actor.read()?;
-        let place = CALLERS.iter().position(|kind| *kind == caller.kind).expect("every caller is of a kind");
-        if got != expected[place] {
+        let index = CALLERS.iter().position(|kind| *kind == caller.kind).expect("every caller is of a kind");
+        if got != expected[index] {
             let (kind, node) = (caller.kind, caller.node);
-            wrong.push(format!("{name}: {kind} of node {node} gets {got}, not {}", expected[place]));
+            wrong.push(format!("{name}: {kind} of node {node} gets {got}, not {}", expected[index]));
         }
     }
     Ok(())

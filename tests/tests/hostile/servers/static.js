@@ -1,11 +1,11 @@
-// Serves the files of a folder, and finds them as servers written for Node do: with `path` or with `URL`.
+// Serves the files of a directory, and finds them as servers written for Node do: with `path` or with `URL`.
 //
-//   node static.js PORT FOLDER path|url
+//   node static.js PORT DIRECTORY path|url
 const { createServer } = require("node:http");
 const { readFile } = require("node:fs");
 const { join, normalize } = require("node:path");
 
-const [port, folder, way] = process.argv.slice(2);
+const [port, directory, way] = process.argv.slice(2);
 const resolve = {
   path: (target) => normalize(decodeURIComponent(target.split("?")[0])),
   url: (target) => decodeURIComponent(new URL(target, "http://localhost").pathname),
@@ -14,7 +14,7 @@ const resolve = {
 createServer((request, response) => {
   const answer = (status, content = "") => response.writeHead(status).end(content);
   try {
-    readFile(join(folder, resolve(request.url)), (error, content) => (error ? answer(404) : answer(200, content)));
+    readFile(join(directory, resolve(request.url)), (error, content) => (error ? answer(404) : answer(200, content)));
   } catch {
     answer(400);
   }

@@ -1,4 +1,4 @@
-//! Everything that is refused, with the words that say why.
+//! Rejections of invalid events, with their exact messages.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -27,21 +27,21 @@ const INVALID: &[(&str, &str, &str, &str)] = &[
         "this route takes CloudEvents: with ce-… headers, or as application/cloudevents+json or \
          application/cloudevents-batch+json; the content type is none",
     ),
-    ("/events", STRUCTURED, "{", "the body is no JSON: EOF while parsing an object at line 1 column 1"),
+    ("/events", STRUCTURED, "{", "the body is not JSON: EOF while parsing an object at line 1 column 1"),
     (
         "/events",
         STRUCTURED,
         "[]",
-        "the body is no CloudEvent: invalid type: sequence, expected an object with the event's attributes at line 1 \
+        "the body is not a CloudEvent: invalid type: sequence, expected an object with the event's attributes at line 1 \
          column 1",
     ),
-    (RELOAD, STRUCTURED, "", "the body is no JSON: EOF while parsing a value at line 1 column 0"),
-    (RELOAD, STRUCTURED, "{}", "the body is no CloudEvent: the attribute specversion is missing at line 1 column 2"),
+    (RELOAD, STRUCTURED, "", "the body is not JSON: EOF while parsing a value at line 1 column 0"),
+    (RELOAD, STRUCTURED, "{}", "the body is not a CloudEvent: the attribute specversion is missing at line 1 column 2"),
     (
         RELOAD,
         STRUCTURED,
         OLD,
-        "the body is no CloudEvent: the attribute specversion is \"0.3\"; allowed: 1.0 at line 1 column 64",
+        "the body is not a CloudEvent: the attribute specversion is \"0.3\"; allowed: 1.0 at line 1 column 64",
     ),
     ("/events", WITHOUT_ID, "", "the attribute id is missing"),
     (RELOAD, WITHOUT_ID, "", "the attribute id is missing"),
@@ -54,9 +54,9 @@ const INVALID: &[(&str, &str, &str, &str)] = &[
 const RELOAD: &str = "/publish-event/reload";
 
 #[test]
-fn what_is_no_event_is_refused_with_a_reason() -> Result<()> {
+fn rejects_invalid_events_with_a_reason() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(backend.address, &subscriber(5)).start()?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
     let check = |target: &str, headers: &str, body: &str, kind: &str, title: &str, status: u16, detail: &str| {
         let answer = publish(&gateway, target, headers, body.as_bytes())?;
         let problem: Value = serde_json::from_slice(&answer.body)?;
@@ -75,14 +75,14 @@ fn what_is_no_event_is_refused_with_a_reason() -> Result<()> {
                   not as \"application/cloudevents+xml\"";
     check("/events", XML, "<e/>", "unsupported-event-format", "Unsupported Media Type", 415, detail)?;
     assert_eq!(backend.requests(), []);
-    assert_eq!(gateway.metric("slimfaas_rejections_total", &[r#"reason="invalid-event""#])?, 13);
+    gateway.wait_for_metric("slimfaas_rejections_total", &[r#"reason="invalid-event""#], 13)?;
     Ok(())
 }
 
 #[test]
-fn other_methods_and_no_name() -> Result<()> {
+fn rejects_wrong_methods_and_missing_names() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(backend.address, &subscriber(5)).start()?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
     assert_eq!(client::get(gateway.address, "/events")?.status, 405);
     assert_eq!(client::get(gateway.address, "/events")?.header("allow"), Some("POST"));
     assert_eq!(client::call(gateway.address, "TRACE", RELOAD)?.status, 405);
@@ -93,7 +93,7 @@ fn other_methods_and_no_name() -> Result<()> {
 }
 
 #[test]
-fn what_is_private_looks_absent_and_a_closed_path_stays_closed() -> Result<()> {
+fn private_events_and_paths_get_404() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
     let gateway = gateway(
         backend.address,

@@ -10,7 +10,7 @@ const EVENT: &str = r#"{ "specversion":"1.0", "id":"1","source":"/tests","type":
 #[test]
 fn every_mode_is_forwarded_unchanged_on_both_routes() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(backend.address, &subscriber(5)).start()?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
     let batch = format!("[{EVENT},\n{EVENT}]");
     for target in ["/events", "/events?x=1", "/publish-event/reload", "/publish-event/reload/path"] {
         for (headers, body) in [
@@ -41,7 +41,7 @@ fn every_mode_is_forwarded_unchanged_on_both_routes() -> Result<()> {
 #[test]
 fn a_large_structured_event_is_read_from_its_file() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(backend.address, &subscriber(10)).start()?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
     let structured = "Content-Type: application/cloudevents+json\r\n";
     let data = "x".repeat(2_000_000);
     let event = EVENT.replace(r#"{"x":[1, 2]}"#, &format!("\"{data}\""));
@@ -50,7 +50,7 @@ fn a_large_structured_event_is_read_from_its_file() -> Result<()> {
     let broken = &event[..event.len() - 3];
     let answer = publish(&gateway, "/events", structured, broken.as_bytes())?;
     assert!(
-        answer.status == 400 && answer.text().contains("the body is no JSON: EOF while parsing"),
+        answer.status == 400 && answer.text().contains("the body is not JSON: EOF while parsing"),
         "{}",
         answer.text()
     );
@@ -60,7 +60,7 @@ fn a_large_structured_event_is_read_from_its_file() -> Result<()> {
 #[test]
 fn the_name_of_the_route_wins_and_the_type_is_the_name_elsewhere() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(backend.address, &subscriber(5)).start()?;
+    let gateway = gateway(backend.address, &subscriber()).start()?;
     let other = CLOUD_EVENT.replace("ce-type: reload", "ce-type: com.example.other");
     assert_eq!(publish(&gateway, "/publish-event/reload", &other, b"")?.status, 204);
     assert_eq!(publish(&gateway, "/events", &other, b"")?.status, 404);

@@ -1,9 +1,9 @@
-//! What subscribers receive, how often, and what the publisher gets back.
+//! Event delivery: the forwarded request, retries, and the publisher's report.
 
 use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use super::{LIMIT, annotations, counted, deliveries, gateway, outcomes, publish,
 fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
     let (function, url) = (Backend::start(|_| ok("done"))?, Backend::start(|_| ok("done"))?);
     let targets = format!("reload=>http://{}/in/;http://{}/in", url.address, url.address);
-    let gateway = gateway(function.address, &subscriber(5)).set("SLIMFAAS_SUBSCRIBE_EVENTS", targets).start()?;
+    let gateway = gateway(function.address, &subscriber()).set("SLIMFAAS_SUBSCRIBE_EVENTS", targets).start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(
         "PUT /publish-event/reload/a%2Fb//c/?x=1&y HTTP/1.1\r\nHost: api.example.com\r\nX-One: 1\r\nX-One: 2\r\n\
@@ -34,7 +34,7 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
             ("host", Some(backend.address.to_string().as_str())),
             ("x-one", Some("1")),
             ("authorization", Some("Bearer t")),
-            // The original drops these.
+            // SlimFaas (.NET) drops these.
             ("accept", Some("text/html")),
             ("user-agent", Some("tests")),
             ("content-type", Some("text/plain")),
@@ -50,7 +50,7 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
         assert!(got.head.contains("x-one: 2"), "{}", got.head);
         backend.forget();
     }
-    // Without a body the original sends no headers at all.
+    // Without a body SlimFaas (.NET) sends no headers at all.
     let bare = client::request(gateway.address, "GET /publish-event/reload HTTP/1.1\r\nHost: h\r\nX-One: 1\r\n\r\n")?;
     assert_eq!(bare.status, 204);
     let [got] = &function.requests()[..] else { panic!("one request") };
@@ -64,8 +64,8 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
 #[test]
 fn a_large_body_arrives_whole_everywhere() -> Result<()> {
     let backends = [Backend::start(|_| ok(""))?, Backend::start(|_| ok(""))?];
-    let mut fixed = gateway(backends[0].address, &subscriber(10));
-    fixed = fixed.function("g", format!("http://{}", backends[1].address), &subscriber(10));
+    let mut fixed = gateway(backends[0].address, &subscriber());
+    fixed = fixed.function("g", format!("http://{}", backends[1].address), &subscriber());
     let gateway = fixed.start()?;
     for length in [0, 65_536, 65_537, 3_000_000] {
         let body: Vec<u8> = (0..length).map(|n: u32| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
@@ -76,12 +76,10 @@ fn a_large_body_arrives_whole_everywhere() -> Result<()> {
             backend.forget();
         }
     }
-    eventually("no file is left", LIMIT, || {
-        Ok((gateway.metric("slimfaas_event_body_file_bytes", &[])? == 0).then_some(()))
-    })
+    gateway.wait_for_metric("slimfaas_event_body_file_bytes", &[], 0)
 }
 
-/// A subscriber that answers these statuses in turn, and the last of them for ever.
+/// Starts a subscriber that responds with these statuses in order, and then repeats the last.
 fn answering(statuses: &'static [u16]) -> Result<Backend> {
     let next = AtomicUsize::new(0);
     Backend::start(move |_| {
@@ -91,9 +89,9 @@ fn answering(statuses: &'static [u16]) -> Result<Backend> {
 }
 
 #[test]
-fn what_the_owner_lists_is_tried_again() -> Result<()> {
+fn retries_configured_statuses() -> Result<()> {
     let retries =
-        annotations("reload", &json!({"HttpTimeout": 5, "TimeoutRetries": [0, 0], "HttpStatusRetries": [500, 503]}));
+        annotations("reload", &json!({"HttpTimeout": 3600, "TimeoutRetries": [0, 0], "HttpStatusRetries": [500, 503]}));
     for (statuses, outcome, status, attempts) in [
         (&[200][..], "delivered", 200, 1),
         (&[202], "delivered", 202, 1),
@@ -112,25 +110,28 @@ fn what_the_owner_lists_is_tried_again() -> Result<()> {
         let got = backend.requests();
         assert_eq!((got.len(), got.iter().all(|request| request.body == b"body")), (attempts, true), "{statuses:?}");
         assert_eq!(counted(&gateway, outcome)?, 1);
-        assert_eq!(gateway.metric("slimfaas_event_retries_total", &[])?, attempts as u64 - 1);
+        gateway.wait_for_metric("slimfaas_event_retries_total", &[], attempts as u64 - 1)?;
     }
     Ok(())
 }
 
 #[test]
-fn who_cannot_answer_is_named_and_the_others_have_it() -> Result<()> {
-    let tried_twice =
-        annotations("reload", &json!({"HttpTimeout": 1, "TimeoutRetries": [0], "HttpStatusRetries": [500]}));
+fn reports_failed_subscribers_and_delivers_to_the_rest() -> Result<()> {
+    let tried_twice = |timeout: u32| {
+        annotations("reload", &json!({"HttpTimeout": timeout, "TimeoutRetries": [0], "HttpStatusRetries": [500]}))
+    };
     let good = Backend::start(|_| ok("done"))?;
     let hanging = Backend::raw(|_stream, _| std::thread::sleep(LIMIT))?;
     let broken = Backend::raw(|stream, _| drop(stream.shutdown(Shutdown::Both)))?;
     let closed = loopback(slimfaas_tests::gateway::claim_ports(1)?);
-    let mut fixed = gateway(good.address, &tried_twice);
-    for (name, address) in [("hanging", hanging.address), ("broken", broken.address), ("closed", closed)] {
-        fixed = fixed.function(name, format!("http://{address}"), &tried_twice);
+    let mut fixed = gateway(good.address, &tried_twice(3600));
+    for (name, address, timeout) in
+        [("hanging", hanging.address, 1), ("broken", broken.address, 3600), ("closed", closed, 3600)]
+    {
+        fixed = fixed.function(name, format!("http://{address}"), &tried_twice(timeout));
     }
     let gateway = fixed.start()?;
-    // Without `Prefer`, the status is 204 whatever the outcome, as in the original.
+    // Without `Prefer`, the status is 204 whatever the outcome, as in SlimFaas (.NET).
     assert_eq!(publish(&gateway, "/publish-event/reload", "", b"x")?.status, 204);
     let reports = deliveries(&gateway, "/publish-event/reload", "", b"x")?;
     let of = |name: &str| {
@@ -145,32 +146,32 @@ fn who_cannot_answer_is_named_and_the_others_have_it() -> Result<()> {
 }
 
 #[test]
-fn a_publisher_waits_as_long_as_it_likes() -> Result<()> {
-    let slow = Backend::start(|_| {
-        std::thread::sleep(Duration::from_millis(1500));
-        ok("done")
-    })?;
+fn prefer_header_bounds_the_wait() -> Result<()> {
+    let (slow, latch) = Backend::blocked()?;
     let quick = Backend::start(|_| ok("done"))?;
-    let gateway = gateway(slow.address, &subscriber(10))
-        .function("quick", format!("http://{}", quick.address), &subscriber(10))
+    let gateway = gateway(slow.address, &subscriber())
+        .function("quick", format!("http://{}", quick.address), &subscriber())
         .start()?;
-    let began = Instant::now();
+
     let answer = publish(&gateway, "/publish-event/reload", "Prefer: respond-async\r\n", b"x")?;
     assert_eq!((answer.status, answer.body.len()), (202, 0));
-    let answer = publish(&gateway, "/publish-event/reload", "Prefer: return=representation, wait=1\r\n", b"x")?;
-    assert!(began.elapsed() < Duration::from_millis(1490), "{:?}", began.elapsed());
-    let report: Value = serde_json::from_slice(&answer.body)?;
-    assert_eq!((answer.status, &report["Complete"]), (202, &json!(false)));
-    let names: Vec<&Value> =
-        report["Deliveries"].as_array().into_iter().flatten().map(|delivery| &delivery["Function"]).collect();
+    let partial = eventually("a report with a finished delivery", LIMIT, || {
+        let answer = publish(&gateway, "/publish-event/reload", "Prefer: return=representation, wait=1\r\n", b"x")?;
+        let report: Value = serde_json::from_slice(&answer.body)?;
+        assert_eq!((answer.status, &report["Complete"]), (202, &json!(false)));
+        Ok(report["Deliveries"].as_array().filter(|deliveries| !deliveries.is_empty()).cloned())
+    })?;
+    let names: Vec<&Value> = partial.iter().map(|delivery| &delivery["Function"]).collect();
     assert_eq!(names, ["quick"]);
-    assert_eq!(publish(&gateway, "/publish-event/reload", "Prefer: wait=20\r\n", b"x")?.status, 204);
-    // Who did not wait has lost nothing.
-    eventually("all are delivered", LIMIT, || Ok((counted(&gateway, "delivered")? == 6).then_some(())))
+    latch.open();
+    assert_eq!(publish(&gateway, "/publish-event/reload", "Prefer: wait=60\r\n", b"x")?.status, 204);
+    // Deliveries finish even if their publisher did not wait.
+    let published = gateway.metric("slimfaas_events_published_total", &[])?;
+    eventually("all are delivered", LIMIT, || Ok((counted(&gateway, "delivered")? == 2 * published).then_some(())))
 }
 
 #[test]
-fn deliveries_go_on_without_their_publisher_and_while_the_gateway_leaves() -> Result<()> {
+fn deliveries_survive_disconnect_and_drain() -> Result<()> {
     let slow = Backend::start(|_| {
         std::thread::sleep(Duration::from_millis(500));
         ok("done")
@@ -181,13 +182,14 @@ fn deliveries_go_on_without_their_publisher_and_while_the_gateway_leaves() -> Re
         let first = count.fetch_add(1, Ordering::SeqCst) == 0;
         if first { keep("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n") } else { ok("done") }
     })?;
-    let retried = annotations("reload", &json!({"HttpTimeout": 5, "TimeoutRetries": [1], "HttpStatusRetries": [500]}));
-    let mut gateway = gateway(slow.address, &subscriber(5))
+    let retried =
+        annotations("reload", &json!({"HttpTimeout": 3600, "TimeoutRetries": [1], "HttpStatusRetries": [500]}));
+    let mut gateway = gateway(slow.address, &subscriber())
         .function("flaky", format!("http://{}", flaky.address), &retried)
         .start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nx")?;
-    eventually("the first attempt", LIMIT, || Ok((failing.load(Ordering::SeqCst) == 1).then_some(())))?;
+    flaky.wait_for_requests(1)?;
     drop(connection);
     assert_eq!(gateway.terminate()?.code(), Some(0), "{}", gateway.log());
     assert_eq!((slow.requests().len(), flaky.requests().len()), (1, 2));
@@ -195,18 +197,20 @@ fn deliveries_go_on_without_their_publisher_and_while_the_gateway_leaves() -> Re
 }
 
 #[test]
-fn the_owners_parallel_limit_holds_for_events_too() -> Result<()> {
+fn concurrency_limit_applies_to_events() -> Result<()> {
     let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (inner_running, inner_most) = (Arc::clone(&running), Arc::clone(&most));
     let backend = Backend::start(move |_| {
         inner_most.fetch_max(inner_running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        eventually("two concurrent requests", LIMIT, || Ok((inner_most.load(Ordering::SeqCst) >= 2).then_some(())))
+            .expect("the limit is reached");
         std::thread::sleep(Duration::from_millis(20));
         inner_running.fetch_sub(1, Ordering::SeqCst);
         ok("done")
     })?;
     for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
         most.store(0, Ordering::SeqCst);
-        let mut annotations = subscriber(10);
+        let mut annotations = subscriber();
         annotations[limit] = json!("2");
         let gateway = gateway(backend.address, &annotations).start()?;
         std::thread::scope(|scope| {
@@ -233,7 +237,7 @@ fn the_owners_parallel_limit_holds_for_events_too() -> Result<()> {
 #[test]
 fn a_function_that_speaks_http_2_gets_events_too() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let mut annotations = subscriber(10);
+    let mut annotations = subscriber();
     annotations["SlimFaas/AppProtocol"] = json!("h2c");
     let gateway = gateway(function.address, &annotations).start()?;
     for length in [0, 1000, 1_000_000] {

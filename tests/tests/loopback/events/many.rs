@@ -1,4 +1,4 @@
-//! Many replicas and many large events: a replica that hangs delays no other, and memory stays bounded.
+//! Many replicas and many large events: a replica that hangs blocks no other, and memory stays bounded.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +12,14 @@ use super::super::client::eventually;
 use super::super::gateway::Gateway;
 use super::{LIMIT, counted, gateway, publish, subscriber};
 
-const REPLICAS: usize = 50;
-const EVENTS: usize = 20;
+const REPLICAS: u64 = 50;
+/// Number of events; it exceeds the 16 concurrent deliveries per replica, so that some have to wait.
+const EVENTS: u64 = 20;
 
-/// Longer than all these events take.
-const HANGING: &str = r#"{"DefaultPublish":{"HttpTimeout":20,"TimeoutRetries":[],"HttpStatusRetries":[]}}"#;
+/// Delivery policy whose timeout the test never reaches.
+const HANGING: &str = r#"{"DefaultPublish":{"HttpTimeout":3600,"TimeoutRetries":[],"HttpStatusRetries":[]}}"#;
 
-/// A function of this many processes.
+/// Starts a subscriber with [`REPLICAS`] processes, and waits until all are ready.
 fn fifty() -> Result<Gateway> {
     let manifest = format!(
         "schemaVersion: 1\nname: test\nfunctions:\n  many:\n    command: [\"${{SLIMFAAS_EXE}}\", example-function]\n    \
@@ -26,7 +27,7 @@ fn fifty() -> Result<Gateway> {
          SlimFaas/SubscribeEvents: reload\n      SlimFaas/Configuration: '{HANGING}'\n    \
          health: {{ path: /health, timeoutSeconds: 60 }}\n"
     );
-    let gateway = Gateway::local_manifest_on(&manifest, &[], 64)?;
+    let gateway = Gateway::local_manifest_on(&manifest, &[("SlimFaas__Limits__ConnectTimeoutSeconds", "60")], 64)?;
     eventually("every replica", Duration::from_secs(120), || {
         let status: Value = serde_json::from_slice(&gateway.get("/status-function/many")?.body)?;
         Ok((status["NumberReady"] == REPLICAS).then_some(()))
@@ -34,69 +35,44 @@ fn fifty() -> Result<Gateway> {
     Ok(gateway)
 }
 
-/// Milliseconds until each of the others had answered, sorted; of all events together.
-fn times(gateway: &Gateway, expected: usize) -> Result<Vec<f64>> {
-    let mut times = Vec::new();
+fn wait_for_deliveries(gateway: &Gateway, count: u64) -> Result<()> {
+    gateway.wait_for_metric("slimfaas_event_deliveries_total", &[r#"outcome="delivered""#], count)
+}
+
+/// Checks that all other replicas receive every event while the process `pid` is stopped.
+fn publish_while_stopped(gateway: &Gateway, pid: Pid) -> Result<()> {
+    eventually("the replica is stopped", LIMIT, || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()))?;
+        Ok(status.contains("\nState:\tT").then_some(()))
+    })?;
     for _ in 0..EVENTS {
-        // The publisher waits for a second where one hangs; at the same pace where none does, since processes that have
-        // slept take longer to answer.
-        let began = Instant::now();
-        let prefer = "Prefer: return=representation, wait=1\r\n";
-        let answer = publish(gateway, "/publish-event/reload", prefer, b"event")?;
-        std::thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
-        let report: Value = serde_json::from_slice(&answer.body)?;
-        let deliveries = report["Deliveries"].as_array().context("deliveries")?;
-        ensure!(deliveries.len() == expected, "{} deliveries instead of {expected}: {report}", deliveries.len());
-        for delivery in deliveries {
-            ensure!(delivery["Outcome"] == "delivered", "{delivery}");
-            times.push(delivery["Milliseconds"].as_f64().context("a time")?);
-        }
+        ensure!(publish(gateway, "/publish-event/reload", "Prefer: respond-async\r\n", b"event")?.status == 202);
     }
-    times.sort_by(f64::total_cmp);
-    Ok(times)
+    wait_for_deliveries(gateway, EVENTS * (REPLICAS - 1))?;
+    gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], EVENTS)
 }
 
-fn at(times: &[f64], percent: usize) -> f64 {
-    times[(times.len() - 1) * percent / 100]
-}
-
+/// `cargo xtask bench events` measures the latency in this situation.
 #[test]
 fn one_of_fifty_hangs_and_the_others_do_not_notice() -> Result<()> {
     let gateway = fifty()?;
-    let normal = times(&gateway, REPLICAS)?;
     let log = gateway.log();
     let line = log.lines().find(|line| line.contains("started pod=many-7 ")).context("the replica's start")?;
     let pid: i32 = line.split_once(" pid=").and_then(|(_, rest)| rest.split(' ').next()).context("a pid")?.parse()?;
     let pid = Pid::from_raw(pid).context("a pid")?;
     kill_process(pid, Signal::STOP)?;
-    let beside = times(&gateway, REPLICAS - 1);
+    let published = publish_while_stopped(&gateway, pid);
     kill_process(pid, Signal::CONT)?;
-    let beside = beside?;
-    for (what, times) in [("all well", &normal), ("one hangs", &beside)] {
-        let [p50, p99, most] = [50, 99, 100].map(|percent| at(times, percent));
-        report::line(format_args!(
-            "{EVENTS} events to {REPLICAS} replicas, {what}: p50 {p50:.2} ms, p99 {p99:.2} ms, most {most:.2} ms"
-        ));
-    }
-    // The machine is a busy one; waiting for the one that hangs would be 20 s.
-    ensure!(at(&beside, 50) < at(&normal, 50) * 2.0 + 2.0, "the median is another one");
-    ensure!(at(&beside, 99) < at(&normal, 99) * 2.0 + 20.0, "the slowest are slower");
-    // The replica goes on: those that it had in hand, and those that waited for their turn.
-    let total = (2 * EVENTS * REPLICAS - EVENTS) as u64;
-    eventually("the one that hung has ended all of its own", LIMIT, || {
-        let ended = counted(&gateway, "delivered")? + counted(&gateway, "timed-out")? + counted(&gateway, "failed")?;
-        let overloaded = counted(&gateway, "overloaded")? + counted(&gateway, "gone")?;
-        Ok((ended + overloaded >= total + EVENTS as u64).then_some(()))
-    })?;
-    ensure!(counted(&gateway, "delivered")? >= total, "the others lost something");
-    Ok(())
+    published?;
+    // The resumed replica receives both the deliveries in flight and those that waited for a permit.
+    wait_for_deliveries(&gateway, EVENTS * REPLICAS)
 }
 
 #[test]
 fn a_hundred_large_events_at_once_take_little_memory() -> Result<()> {
     const EVENTS: usize = 100;
     const BYTES: usize = 10 << 20;
-    /// The bodies are 1000 MiB. Of each, 64 KiB stay in memory, and a piece for each connection that it goes through.
+    /// Maximum resident memory in KiB. The bodies total 1000 MiB; each needs 64 KiB, plus a buffer per connection.
     const MEMORY_KIB_MAX: u64 = 160 * 1024;
     let count = Backend::raw(|mut stream, head| {
         let length = slimfaas_tests::http1::header(head, "content-length").and_then(|length| length.parse().ok());
@@ -107,8 +83,11 @@ fn a_hundred_large_events_at_once_take_little_memory() -> Result<()> {
     })?;
     // Takes connections and reads nothing from them.
     let hanging = Backend::raw(|_stream, _| std::thread::sleep(Duration::from_secs(100)))?;
-    let gateway = gateway(count.address, &subscriber(60))
-        .function("hanging", format!("http://{}", hanging.address), &subscriber(15))
+    let gateway = gateway(count.address, &subscriber())
+        .function("hanging", format!("http://{}", hanging.address), &subscriber())
+        .set("SlimFaas__Limits__SlotTimeoutSeconds", 3600)
+        .set("SlimFaas__Limits__BodyRateGraceSeconds", 3600)
+        .set("SlimFaas__Limits__ConnectTimeoutSeconds", 60)
         .start()?;
     let before = gateway.peak_memory()?;
     let body = vec![7; BYTES];

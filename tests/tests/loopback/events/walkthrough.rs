@@ -1,4 +1,4 @@
-//! What docs/events.md shows, with real functions of several replicas.
+//! The examples of `docs/events.md`, with real functions of several replicas.
 
 use std::process::Command;
 
@@ -72,10 +72,10 @@ fn every_replica_gets_an_event() -> Result<()> {
     );
     // It has no WakeOnEvent, so it still sleeps.
     assert_eq!(ready(&gateway, "dormant")?, 0);
-    assert_eq!(gateway.metric("slimfaas_events_published_total", &[r#"event="reload""#])?, 2);
+    gateway.wait_for_metric("slimfaas_events_published_total", &[r#"event="reload""#], 2)?;
     let delivered = [r#"event="reload""#, r#"outcome="delivered""#];
-    assert_eq!(gateway.metric("slimfaas_event_deliveries_total", &delivered)?, 6);
-    assert_eq!(gateway.metric("slimfaas_event_delivery_duration_seconds_count", &[])?, 8);
+    gateway.wait_for_metric("slimfaas_event_deliveries_total", &delivered, 6)?;
+    gateway.wait_for_metric("slimfaas_event_delivery_duration_seconds_count", &[], 8)?;
     Ok(())
 }
 
@@ -89,7 +89,7 @@ fn private_events_come_from_inside() -> Result<()> {
     // The function `listener` publishes, and gets it itself.
     let inside = gateway.get(format!("/function/listener/call?method=POST&url={inner}"))?;
     assert_eq!(inside.status, 204, "{}", inside.text());
-    assert_eq!(gateway.metric("slimfaas_event_deliveries_total", &[r#"event="secret""#, r#"outcome="delivered""#])?, 3);
+    gateway.wait_for_metric("slimfaas_event_deliveries_total", &[r#"event="secret""#, r#"outcome="delivered""#], 3)?;
     Ok(())
 }
 
@@ -103,7 +103,7 @@ fn a_cloud_event_wakes_a_function_from_zero() -> Result<()> {
     let dormant = all.iter().filter(|one| one["Function"] == "dormant").collect::<Vec<_>>();
     assert_eq!((dormant.len(), &dormant[0]["Outcome"]), (1, &"asleep".into()));
     let sleeper: Vec<_> = all.iter().filter(|one| one["Function"] == "sleeper").cloned().collect();
-    // Whatever of it was ready first; all of it afterwards.
+    // The replicas that were ready first get this event; all replicas get the next.
     assert!(!sleeper.is_empty() && outcomes(&sleeper).iter().all(|outcome| *outcome == "delivered"), "{all:?}");
     eventually("both replicas", LIMIT, || Ok((ready(&gateway, "sleeper")? == 2).then_some(())))?;
     let binary = "ce-specversion: 1.0\r\nce-id: 2\r\nce-source: /tests\r\nce-type: com.example.wake\r\n";
@@ -126,9 +126,7 @@ fn events_to_a_sleeping_function_wait_for_it() -> Result<()> {
         let labels = [r#"event="com.example.wake""#, &format!("outcome=\"{outcome}\"")];
         gateway.metric("slimfaas_event_deliveries_total", &labels)
     };
-    eventually("no event is under way", LIMIT, || {
-        Ok((gateway.metric("slimfaas_events_in_progress", &[])? == 0).then_some(()))
-    })?;
+    gateway.wait_for_metric("slimfaas_events_in_progress", &[], 0)?;
     // Each to one replica at least, and to both if both ran by then; `dormant` got none.
     let delivered = ended("delivered")?;
     assert!((EVENTS..=2 * EVENTS).contains(&delivered), "{delivered}");

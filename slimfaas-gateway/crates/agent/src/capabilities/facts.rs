@@ -1,4 +1,4 @@
-//! Reads what the files of this machine say about BPF, cgroups and capabilities.
+//! Reads this machine's support for BPF, cgroups and capabilities from `/proc` and `/sys`.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::mountinfo::{self, Mount};
 
-/// Relative to the root, like the paths below.
+/// Path of the kernel's BTF. Like the paths below, it is relative to the root.
 pub(crate) const KERNEL_BTF: &str = "sys/kernel/btf/vmlinux";
 const KERNEL_RELEASE: &str = "proc/sys/kernel/osrelease";
 const STATUS: &str = "proc/self/status";
@@ -16,31 +16,31 @@ const SWAPS: &str = "proc/swaps";
 const UNPRIVILEGED_BPF: &str = "proc/sys/kernel/unprivileged_bpf_disabled";
 
 #[derive(Debug, thiserror::Error)]
-pub enum FactError {
+pub(crate) enum FactError {
     #[error("cannot read {path}: {source}")]
     Read { path: PathBuf, source: io::Error },
     #[error("unexpected content in {path}: {found:?}")]
-    Form { path: PathBuf, found: String },
+    Malformed { path: PathBuf, found: String },
 }
 
 #[derive(Debug)]
-pub struct Facts {
-    pub kernel_release: Result<String, FactError>,
-    pub effective_capabilities: Result<u64, FactError>,
+pub(crate) struct Facts {
+    pub(crate) kernel_release: Result<String, FactError>,
+    pub(crate) effective_capabilities: Result<u64, FactError>,
     /// User ids are those of the machine.
-    pub is_initial_user_namespace: Result<bool, FactError>,
-    pub mounts: Result<Vec<Mount>, FactError>,
+    pub(crate) is_initial_user_namespace: Result<bool, FactError>,
+    pub(crate) mounts: Result<Vec<Mount>, FactError>,
     /// Mount points of the whole cgroup v2 hierarchy, not of a part of it.
-    pub cgroup_roots: Vec<PathBuf>,
-    pub has_kernel_btf: Result<bool, FactError>,
-    pub unprivileged_bpf_disabled: Result<Option<u32>, FactError>,
+    pub(crate) cgroup_roots: Vec<PathBuf>,
+    pub(crate) has_kernel_btf: Result<bool, FactError>,
+    pub(crate) unprivileged_bpf_disabled: Result<Option<u32>, FactError>,
     /// Files and devices of the node's swap space.
-    pub swaps: Result<Vec<String>, FactError>,
+    pub(crate) swaps: Result<Vec<String>, FactError>,
 }
 
 impl Facts {
-    /// `root` is `/`, except in tests.
-    pub fn read(root: &Path) -> Self {
+    /// Reads the facts below `root`, which is `/` except in tests.
+    pub(crate) fn read(root: &Path) -> Self {
         let mounts = read_text(root, MOUNTINFO).map(|text| mountinfo::parse(&text));
         Self {
             kernel_release: read_text(root, KERNEL_RELEASE).map(|text| text.trim().to_owned()),
@@ -55,7 +55,7 @@ impl Facts {
     }
 }
 
-/// Invalid UTF-8 is replaced: it can only occur in mounts that do not matter here.
+/// Reads a file and replaces invalid UTF-8, which can only occur in mounts that do not matter here.
 fn read_text(root: &Path, path: &str) -> Result<String, FactError> {
     let path = root.join(path);
     match fs::read(&path) {
@@ -67,7 +67,7 @@ fn read_text(root: &Path, path: &str) -> Result<String, FactError> {
 fn read_form<T>(root: &Path, path: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T, FactError> {
     let text = read_text(root, path)?;
     // Bounds the length of the error message.
-    parse(&text).ok_or_else(|| FactError::Form { path: root.join(path), found: text.chars().take(80).collect() })
+    parse(&text).ok_or_else(|| FactError::Malformed { path: root.join(path), found: text.chars().take(80).collect() })
 }
 
 fn exists(path: PathBuf) -> Result<bool, FactError> {
@@ -82,7 +82,7 @@ fn read_unprivileged_bpf(root: &Path) -> Result<Option<u32>, FactError> {
     }
 }
 
-/// The first word of each line after the head.
+/// Returns the first word of each line after the header.
 fn parse_swaps(text: &str) -> Vec<String> {
     text.lines().skip(1).filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }

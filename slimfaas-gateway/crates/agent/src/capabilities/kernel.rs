@@ -6,21 +6,21 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KernelVersion {
-    pub major: u32,
-    pub minor: u32,
+pub(crate) struct KernelVersion {
+    pub(crate) major: u32,
+    pub(crate) minor: u32,
 }
 
 impl KernelVersion {
     /// Parses a release such as `6.1.0-28-amd64`.
-    pub fn parse(release: &str) -> Option<Self> {
+    pub(crate) fn parse(release: &str) -> Option<Self> {
         let (major, rest) = release.split_once('.')?;
         let minor_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
         Some(Self { major: parse_digits(major)?, minor: parse_digits(&rest[..minor_end])? })
     }
 }
 
-/// Unlike `parse`, rejects signs.
+/// Parses decimal digits; unlike `str::parse`, rejects a sign.
 fn parse_digits(digits: &str) -> Option<u32> {
     if digits.bytes().all(|byte| byte.is_ascii_digit()) { digits.parse().ok() } else { None }
 }
@@ -38,10 +38,10 @@ impl Serialize for KernelVersion {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Hook {
-    pub name: &'static str,
-    pub since: KernelVersion,
-    pub purpose: &'static str,
+pub(crate) struct Hook {
+    pub(crate) name: &'static str,
+    pub(crate) since: KernelVersion,
+    pub(crate) purpose: &'static str,
 }
 
 const fn hook(name: &'static str, major: u32, minor: u32, purpose: &'static str) -> Hook {
@@ -51,7 +51,7 @@ const fn hook(name: &'static str, major: u32, minor: u32, purpose: &'static str)
 pub(crate) const HOOKS: [Hook; 8] = [
     hook("cgroup/connect4 and connect6", 4, 17, "run when a process connects"),
     hook("socket storage in connect and sock_ops", 5, 3, "store identity and verdict with the socket"),
-    hook("cgroup/getsockopt", 5, 3, "answer the gateway who its caller is"),
+    hook("cgroup/getsockopt", 5, 3, "report the caller's identity to the gateway"),
     hook("bpf_link on cgroups", 5, 7, "keep programs attached while the agent is replaced"),
     hook("bpf_get_current_ancestor_cgroup_id in connect", 5, 7, "find the pod of the process that connects"),
     hook("bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress", 5, 8, "guard the ports of private functions"),

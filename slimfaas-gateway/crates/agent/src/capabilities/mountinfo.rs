@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mount {
-    pub point: PathBuf,
-    pub fs_type: String,
-    pub read_only: bool,
+pub(crate) struct Mount {
+    pub(crate) point: PathBuf,
+    pub(crate) fs_type: String,
+    pub(crate) read_only: bool,
 }
 
 impl Mount {
@@ -27,7 +27,7 @@ pub(crate) fn parse(text: &str) -> Vec<Mount> {
     text.lines().filter_map(parse_line).collect()
 }
 
-/// `36 35 98:0 /root /point rw,noatime shared:1 … - type source rw,errors=continue`, with any number of optional
+/// Parses `36 35 98:0 /root /point rw,noatime shared:1 … - type source rw,errors=continue`, with any number of optional
 /// fields before the dash.
 fn parse_line(line: &str) -> Option<Mount> {
     let (left, right) = line.split_once(" - ")?;

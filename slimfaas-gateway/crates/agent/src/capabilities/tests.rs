@@ -23,7 +23,7 @@ fn unreadable<T>() -> Result<T, FactError> {
     Err(FactError::Read { path: "/x".into(), source: io::Error::from(io::ErrorKind::PermissionDenied) })
 }
 
-/// What is not ok, as (topic, state, found).
+/// Returns the unmet requirements as (topic, state, found).
 fn complaints(facts: &Facts) -> Vec<(&'static str, FindingState, String)> {
     let report = CapabilityReport::of(facts);
     let complaints: Vec<_> = report
@@ -187,9 +187,9 @@ fn json_field_names_are_stable() {
 }
 
 /// A directory laid out like `/`, removed at the end.
-struct Machine(std::path::PathBuf);
+struct FakeRoot(std::path::PathBuf);
 
-impl Machine {
+impl FakeRoot {
     fn for_test(name: &str) -> Self {
         let root = std::env::temp_dir().join(format!("slimfaas-{name}-{}", std::process::id()));
         fs::create_dir_all(&root).expect("the temporary directory is writable");
@@ -204,7 +204,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for FakeRoot {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             assert!(std::thread::panicking(), "cannot remove {}: {error}", self.0.display());
@@ -212,10 +212,10 @@ impl Drop for Machine {
     }
 }
 
-/// In a container the first cgroup2 mount is the container's own part; the whole hierarchy of the node is another.
+/// A container's first cgroup2 mount is its own subtree; the node's whole hierarchy is a separate mount.
 #[test]
 fn reads_facts_from_files() {
-    let machine = Machine::for_test("facts");
+    let machine = FakeRoot::for_test("facts");
     let mountinfo = "\
 701 690 0:26 / /sys/fs/cgroup ro - cgroup2 cgroup rw
 733 690 0:26 /../.. /host/c\\040group rw - cgroup2 cgroup2 rw
@@ -242,7 +242,7 @@ fn reads_facts_from_files() {
 
 #[test]
 fn missing_setting_differs_from_an_unreadable_one() {
-    let machine = Machine::for_test("setting");
+    let machine = FakeRoot::for_test("setting");
     assert!(matches!(Facts::read(&machine.0).unprivileged_bpf_disabled, Ok(None)));
     machine.file("proc/sys/kernel/unprivileged_bpf_disabled", "what\n");
     let error = Facts::read(&machine.0).unprivileged_bpf_disabled.expect_err("it is no number").to_string();

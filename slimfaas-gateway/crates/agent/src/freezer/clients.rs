@@ -1,7 +1,7 @@
-//! Whether clients keep connections to a pod.
+//! Detects open client connections to a pod.
 //!
-//! Only the kernel's table of all connections says so, and reading it takes milliseconds, for which a thaw must not wait. So
-//! another thread does it, and only if the pod's number of sockets has changed since the last time that there was none.
+//! Reading the kernel's connection table takes milliseconds, which must not delay a thaw. Another thread therefore
+//! reads it, and only if the pod's number of sockets has changed since the pod last had no clients.
 
 use std::io;
 use std::path::Path;
@@ -14,12 +14,13 @@ use tokio::task::JoinHandle;
 pub(super) struct Clients {
     /// The pod's number of sockets when no client was connected.
     unconnected: Option<u64>,
-    /// Resolves to the number of sockets, and then of connections.
+    /// The running count, which returns the numbers of sockets and of connections.
     search: Option<JoinHandle<io::Result<(u64, usize)>>>,
 }
 
 impl Clients {
-    /// `None`: the answer follows soon. `process`: any of the pod. `proc`: the node's procfs.
+    /// Returns whether clients are connected, or `None` while the count is running. `process` is any PID in the pod,
+    /// and `proc` is the node's procfs.
     pub(super) fn are_connected(&mut self, proc: &Path, process: u32) -> io::Result<Option<bool>> {
         if self.unconnected == Some(connections::sockets_of(proc, process)?) {
             return Ok(Some(false));

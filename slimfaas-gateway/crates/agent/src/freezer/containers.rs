@@ -1,4 +1,4 @@
-//! Freezes the containers of a pod and pages their memory out, by the files of their cgroups.
+//! Freezes the containers of a pod and pages out their memory, through the cgroup interface files.
 //!
 //! Each container's own cgroup is frozen, and not the pod's: a container that is restarted has a new cgroup, and runs.
 
@@ -12,24 +12,28 @@ use std::time::Duration;
 
 use slimfaas_runtime::clock;
 
-/// For all processes of a container to stop. One that waits for a device can take longer; then the pod is thawed.
+/// Maximum wait for all processes to stop. One that is blocked on a device can take longer; then the pod is thawed.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
-const FREEZE_LOOK: Duration = Duration::from_micros(100);
-/// Memory that is paged out at a time: between two steps, a thaw can end it.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// Bytes that are paged out per step. A thaw can cancel the page-out between steps.
 const STEP_MAX: u64 = 64 << 20;
 const STEP_MIN: u64 = 4 << 20;
-/// The part of the node's swap space that stays free.
-const SWAP_FREE_PART: u64 = 10;
+/// Divisor for the share of the node's swap space that stays free: one tenth.
+const SWAP_RESERVE_DIVISOR: u64 = 10;
 
+/// The cgroups of one pod's containers.
 pub struct Containers {
-    /// Of the pod.
+    /// Directory of the pod's cgroup.
     pod: PathBuf,
-    /// Of its containers.
+    /// Directories of the containers' cgroups.
     cgroups: Vec<PathBuf>,
 }
 
 impl Containers {
-    /// The containers with these ids of the runtime. Fails if one of them is missing.
+    /// Finds the cgroups of these container IDs below the pod's cgroup.
+    ///
+    /// # Errors
+    /// Fails if `pod` cannot be read, `ids` is empty, or a container has no cgroup.
     pub fn find(pod: &Path, ids: &[Arc<str>]) -> io::Result<Self> {
         let mut cgroups = Vec::new();
         for entry in fs::read_dir(pod)? {
@@ -45,7 +49,10 @@ impl Containers {
         Ok(Self { pod: pod.to_owned(), cgroups })
     }
 
-    /// Stops all processes. False: one did not stop in time.
+    /// Freezes all processes, and returns whether all of them stopped in time.
+    ///
+    /// # Errors
+    /// Fails if `cgroup.freeze` cannot be written.
     #[expect(clippy::disallowed_methods, reason = "on the freezer's own thread, for a moment")]
     pub fn freeze(&self) -> io::Result<bool> {
         self.cgroups.iter().try_for_each(|cgroup| fs::write(cgroup.join(FREEZE), "1"))?;
@@ -57,11 +64,14 @@ impl Containers {
             if clock::now() > deadline {
                 return Ok(false);
             }
-            std::thread::sleep(FREEZE_LOOK);
+            std::thread::sleep(FREEZE_POLL_INTERVAL);
         }
     }
 
-    /// Tries all containers, and returns the first error. Containers that have ended are no error.
+    /// Thaws all containers that still exist.
+    ///
+    /// # Errors
+    /// Returns the first failure to write `cgroup.freeze`, after attempting every container.
     pub fn thaw(&self) -> io::Result<()> {
         let mut result = Ok(());
         for cgroup in &self.cgroups {
@@ -71,13 +81,13 @@ impl Containers {
     }
 
     /// CPU time of all processes so far.
-    pub(super) fn busy(&self) -> io::Result<Duration> {
+    pub(super) fn cpu_time(&self) -> io::Result<Duration> {
         let text = fs::read_to_string(self.pod.join("cpu.stat"))?;
         let micros = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
         micros.map(Duration::from_micros).ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
     }
 
-    /// The first process of each container that can be seen from here.
+    /// Returns the first process of each container that is visible in this PID namespace.
     pub(super) fn first_processes(&self) -> Vec<u32> {
         let first = |cgroup: &PathBuf| processes_below(cgroup).into_iter().find(|process| *process > 0);
         self.cgroups.iter().filter_map(first).collect()
@@ -88,8 +98,8 @@ impl Containers {
         self.cgroups.iter().flat_map(|cgroup| processes_below(cgroup)).collect()
     }
 
-    /// Whether the runtime has started more of these processes than the containers' own first ones: `kubectl exec`, a
-    /// probe or a hook. The parent of such a process is not in the pod.
+    /// Returns whether the runtime has started more of these processes than the containers' own first ones: `kubectl
+    /// exec`, a probe or a hook. The parent of such a process is not in the pod.
     pub(super) fn has_command(&self, proc: &Path, processes: &[u32]) -> bool {
         // Processes without a parent go to the sandbox if the containers share its process namespace.
         let sandboxes = fs::read_dir(&self.pod).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -102,8 +112,11 @@ impl Containers {
         processes.iter().filter(is_started_outside).count() > self.cgroups.len()
     }
 
-    /// Pages the memory of the frozen containers out, until `end` is set. Returns whether all of it is out that the kernel
-    /// gives.
+    /// Pages out the memory of the frozen containers until `end` is set. Returns whether all reclaimable memory was
+    /// paged out. `proc` is the node's procfs.
+    ///
+    /// # Errors
+    /// Fails if the memory controller's files are missing or cannot be read or written.
     pub fn page_out(&self, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
         self.cgroups.iter().try_fold(true, |all, cgroup| Ok(page_out(cgroup, proc, end)? && all))
     }
@@ -111,8 +124,8 @@ impl Containers {
 
 const FREEZE: &str = "cgroup.freeze";
 
-/// Thaws the containers of all pods below `root`, and returns their number. They may have been about to be paged out, so
-/// their limit of swap space is taken back: running containers use none.
+/// Thaws the containers of all pods below `root`, and returns their number. Also resets their swap limit to zero, since
+/// an interrupted page-out may have raised it.
 pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
     let mut thawed = 0;
     for pod in crate::cgroups::find(root)?.pods.values() {
@@ -120,7 +133,7 @@ pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
         for cgroup in containers {
             let should_be_frozen = fs::read_to_string(cgroup.join(FREEZE)).is_ok_and(|text| text.trim() == "1");
             if should_be_frozen {
-                take_swap_space_back(&cgroup);
+                reset_swap_limit(&cgroup);
                 thaw(&cgroup)?;
                 thawed += 1;
             }
@@ -138,12 +151,12 @@ fn thaw(cgroup: &Path) -> io::Result<()> {
     }
 }
 
-fn take_swap_space_back(cgroup: &Path) {
+fn reset_swap_limit(cgroup: &Path) {
     for limit in swap_limits(cgroup) {
         if fs::read_to_string(&limit).is_ok_and(|limit| limit.trim() == "max")
             && let Err(error) = fs::write(&limit, "0")
         {
-            tracing::warn!(%error, cgroup = %cgroup.display(), "failed to take swap space back from a container");
+            tracing::warn!(%error, cgroup = %cgroup.display(), "failed to reset a container's swap limit");
         }
     }
 }
@@ -152,14 +165,14 @@ fn is_frozen(cgroup: &Path) -> bool {
     fs::read_to_string(cgroup.join("cgroup.events")).is_ok_and(|text| text.lines().any(|line| line == "frozen 1"))
 }
 
-/// Runtimes name a container's cgroup by its id, with systemd as in `cri-containerd-<id>.scope`. CRI-O has a further one
-/// for its monitor, which must run on.
+/// Matches a container's cgroup name: its ID, or `cri-containerd-<id>.scope` and similar with systemd. Excludes the
+/// cgroup of CRI-O's monitor, which must keep running.
 fn is_container(name: &str, id: &str) -> bool {
     let plain = name.strip_suffix(".scope").unwrap_or(name);
     plain == id || plain.strip_suffix(id).is_some_and(|runtime| runtime.ends_with('-') && !runtime.contains("conmon"))
 }
 
-/// Some runtimes put the processes one level below.
+/// Returns the PIDs in a cgroup, or in its children, where some runtimes put the processes.
 fn processes_below(cgroup: &Path) -> Vec<u32> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     if !text.is_empty() {
@@ -175,13 +188,13 @@ fn parent(proc: &Path, process: u32) -> Option<u32> {
     text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Whether a process has a signal pending with which images ask to be ended. It can only notice that when it runs.
-pub(super) fn is_being_ended(proc: &Path, process: u32) -> bool {
-    /// SIGINT, SIGQUIT, SIGTERM, SIGWINCH and, of systemd, SIGRTMIN+3.
-    const ENDS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
+/// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
+pub(super) fn has_pending_stop_signal(proc: &Path, process: u32) -> bool {
+    /// Mask of common stop signals: SIGINT, SIGQUIT, SIGTERM, SIGWINCH and systemd's SIGRTMIN+3.
+    const STOP_SIGNALS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
     let text = fs::read_to_string(proc.join(format!("{process}/status"))).unwrap_or_default();
     let sets = text.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
-    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok()).any(|set| set & ENDS != 0)
+    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok()).any(|set| set & STOP_SIGNALS != 0)
 }
 
 fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
@@ -189,7 +202,7 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
     if !reclaim.try_exists()? {
         return page_out_v1(cgroup);
     }
-    // The kubelet usually allows containers no swap space. What is out stays out until it is used.
+    // The kubelet usually allows containers no swap. Pages stay swapped out after the limit is restored.
     let mut former = Vec::new();
     for limit in swap_limits(cgroup) {
         former.push((fs::read_to_string(&limit)?, limit));
@@ -202,7 +215,7 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
     result
 }
 
-/// Of a container and of the cgroup below it in which some runtimes put its processes.
+/// Returns the `memory.swap.max` files of a container's cgroup and of its children.
 fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
     let below = fs::read_dir(cgroup).into_iter().flatten().flatten().map(|entry| entry.path());
     let limits = [cgroup.to_owned()].into_iter().chain(below).map(|group| group.join("memory.swap.max"));
@@ -210,7 +223,7 @@ fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
 }
 
 fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
-    // Memory without a file first: dropped program files would have to be read again. Since Linux 6.16.
+    // Reclaim anonymous memory only (Linux 6.16 and later): evicted binaries would have to be read again.
     let mut option = " swappiness=max";
     let mut step = STEP_MAX;
     while step >= STEP_MIN {
@@ -227,7 +240,7 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
     Ok(true)
 }
 
-/// On nodes whose memory controller is still of cgroup v1, beside the hierarchy of v2: all at once.
+/// Pages out all memory at once, on hybrid nodes whose memory controller is in cgroup v1.
 fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
     let below = |root: &Path| Some(root.parent()?.join("memory").join(cgroup.strip_prefix(root).ok()?));
     let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
@@ -237,7 +250,7 @@ fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
     fs::write(found.ok_or_else(missing)?, "0").map(|()| true)
 }
 
-/// `proc`: the node's procfs.
+/// Returns whether the node has free swap space above the reserve. `proc` is the node's procfs.
 pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
     let text = fs::read_to_string(proc.join("meminfo"))?;
     let kib = |name: &str| {
@@ -245,7 +258,7 @@ pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
         line.trim().split(' ').next()?.parse::<u64>().ok()
     };
     let (total, free) = (kib("SwapTotal:").unwrap_or(0), kib("SwapFree:").unwrap_or(0));
-    Ok(free > total / SWAP_FREE_PART)
+    Ok(free > total / SWAP_RESERVE_DIVISOR)
 }
 
 #[cfg(test)]
@@ -301,9 +314,9 @@ mod tests {
         {
             let text = format!("Name:\tjava\nSigPnd:\t0000000000000000\nShdPnd:\t{pending}\n");
             fs::write(proc.path().join("7/status"), text).expect("written");
-            assert_eq!(is_being_ended(proc.path(), 7), expected);
+            assert_eq!(has_pending_stop_signal(proc.path(), 7), expected);
         }
-        assert!(!is_being_ended(proc.path(), 8));
+        assert!(!has_pending_stop_signal(proc.path(), 8));
     }
 
     #[test]

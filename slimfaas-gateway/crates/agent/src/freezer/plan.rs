@@ -1,7 +1,7 @@
-//! When one pod is frozen and when it is thawed. Pure.
+//! Decides when one pod is frozen and thawed. Pure.
 //!
-//! A pod that may be frozen first has to be quiet for a while. What arrives for a frozen pod thaws it: for good if it is a
-//! call, and for a moment if it is a visit of the node's own processes, such as a probe of the kubelet.
+//! A pod is frozen after a quiet period. A request thaws it until the next quiet period. A visit (traffic from the
+//! node's own processes, such as a kubelet probe) thaws it only briefly.
 
 use std::time::Duration;
 
@@ -9,59 +9,59 @@ use slimfaas_ebpf::contract::Arrivals;
 use slimfaas_model::freeze::FreezeState;
 use slimfaas_runtime::clock::Instant;
 
-/// How long nothing may happen, for different reasons.
+/// The configurable idle periods.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FreezeTimes {
-    /// Before a pod is frozen. Longer than the heartbeats of brokers, leases and registries, so that pods which keep some
-    /// are not frozen.
-    pub quiet: Duration,
-    /// Before a frozen pod's memory is paged out.
-    pub page_out: Duration,
+    /// Idle time before a pod is frozen. It exceeds the heartbeat intervals of brokers, leases and registries, so that
+    /// pods with heartbeats are not frozen.
+    pub(crate) quiet: Duration,
+    /// Time before a frozen pod's memory is paged out.
+    pub(crate) page_out: Duration,
 }
 
-/// After a visit, before the pod is frozen again.
+/// Delay after a visit before the pod is frozen again.
 const VISIT: Duration = Duration::from_millis(200);
-/// A visit that takes longer counts as use.
+/// Maximum duration of a visit; a longer one counts as use.
 const VISIT_MAX: Duration = Duration::from_secs(10);
-/// Between two looks at a pod that is about to be frozen.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two looks at a frozen pod, in case that a report of the kernel was lost.
-const LOOK_FROZEN: Duration = Duration::from_millis(100);
-/// At least, between two attempts to page out a pod's memory.
-const PAGE_OUT_AGAIN: Duration = Duration::from_secs(10);
-/// A pod that could not be frozen for so long after it became quiet is unfit.
-const TRIES_MAX: Duration = Duration::from_secs(300);
-/// How long it is left alone then.
-const UNFIT: Duration = Duration::from_secs(3600);
-/// CPU time of a pod that does nothing: one part in so many.
-const IDLE_PART: u32 = 100;
+/// Sampling interval of a pod that is about to be frozen.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Sampling interval of a frozen pod, in case a report from the kernel was lost.
+const SAMPLE_INTERVAL_FROZEN: Duration = Duration::from_millis(100);
+/// Minimum interval between attempts to page out a pod's memory.
+const PAGE_OUT_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time after the quiet period at which a pod that still cannot be frozen becomes unfit.
+const UNFIT_AFTER: Duration = Duration::from_secs(300);
+/// Delay before the next attempt to freeze an unfit pod.
+const UNFIT_BACKOFF: Duration = Duration::from_secs(3600);
+/// Divisor for the CPU usage up to which a pod counts as idle: 1 % of a core.
+const IDLE_CPU_DIVISOR: u32 = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct FreezePlan {
-    phase: Phase,
+    phase: FreezePhase,
 }
 
 #[derive(Debug, Default)]
-enum Phase {
+enum FreezePhase {
     #[default]
     Awake,
-    /// May be frozen once it is quiet.
+    /// The pod may be frozen after its quiet period.
     Quieting {
-        /// The last arrival other than a visit, or the last look with too much use of the processor.
-        quiet: Look,
-        /// Since when it may be frozen, or was last thawed.
+        /// The last sample with an arrival other than a visit, or with too much CPU usage.
+        quiet: ActivitySample,
+        /// Time at which freezing was allowed or the pod was last thawed.
         since: Instant,
     },
     Frozen {
         arrivals: Arrivals,
-        memory: Memory,
+        memory: PodMemory,
     },
-    /// Thawed for a visit.
+    /// The pod is thawed for a visit.
     Visited {
         arrivals: Arrivals,
         began: Instant,
         last: Instant,
-        memory: Memory,
+        memory: PodMemory,
     },
     Unfit {
         reason: &'static str,
@@ -69,179 +69,183 @@ enum Phase {
     },
 }
 
-/// Of a frozen pod.
+/// The state of a frozen pod's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Memory {
+enum PodMemory {
     Resident { until: Instant },
     PagedOut,
 }
 
-/// A running pod at one moment.
+/// A pod's activity counters at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Look {
-    pub at: Instant,
-    pub arrivals: Arrivals,
-    /// CPU time of all its processes so far.
-    pub busy: Duration,
-    /// The runtime executes a command in one of its containers, such as a probe. In a frozen one it would hang.
-    pub has_command: bool,
+pub(crate) struct ActivitySample {
+    pub(crate) at: Instant,
+    pub(crate) arrivals: Arrivals,
+    /// Cumulative CPU time of the pod's processes.
+    pub(crate) cpu_time: Duration,
+    /// An exec command, such as a probe, is running in a container. It would hang in a frozen one.
+    pub(crate) has_command: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Look again after this time.
+pub(crate) enum FreezeStep {
+    /// Sample again after this time.
     Wait(Duration),
-    /// Freeze the pod, and call [`FreezePlan::frozen`] or [`FreezePlan::disturbed`].
+    /// Freeze the pod, and call [`FreezePlan::frozen`] or [`FreezePlan::aborted`].
     Freeze,
     Thaw,
     PageOut,
 }
 
 impl FreezePlan {
-    /// It was not allowed to be frozen when last looked at.
+    /// Returns whether freezing was disallowed at the last sample.
     pub(crate) fn is_awake(&self) -> bool {
-        matches!(self.phase, Phase::Awake)
+        matches!(self.phase, FreezePhase::Awake)
     }
 
-    /// Whether the pod is or should be frozen, apart from a visit.
+    /// Returns whether the pod is or should be frozen, apart from a visit.
     pub(crate) fn is_frozen(&self) -> bool {
-        matches!(self.phase, Phase::Frozen { .. } | Phase::Visited { .. })
+        matches!(self.phase, FreezePhase::Frozen { .. } | FreezePhase::Visited { .. })
     }
 
     pub(crate) fn state(&self) -> FreezeState {
         match &self.phase {
-            Phase::Frozen { memory: Memory::PagedOut, .. } | Phase::Visited { memory: Memory::PagedOut, .. } => {
-                FreezeState::PagedOut
-            }
-            Phase::Frozen { .. } | Phase::Visited { .. } => FreezeState::Frozen,
-            Phase::Unfit { reason, .. } => FreezeState::Unfit((*reason).to_owned()),
-            Phase::Awake | Phase::Quieting { .. } => FreezeState::Awake,
+            FreezePhase::Frozen { memory: PodMemory::PagedOut, .. }
+            | FreezePhase::Visited { memory: PodMemory::PagedOut, .. } => FreezeState::PagedOut,
+            FreezePhase::Frozen { .. } | FreezePhase::Visited { .. } => FreezeState::Frozen,
+            FreezePhase::Unfit { reason, .. } => FreezeState::Unfit((*reason).to_owned()),
+            FreezePhase::Awake | FreezePhase::Quieting { .. } => FreezeState::Awake,
         }
     }
 
-    /// What to do now. Call it again after [`Step::Thaw`] and [`Step::PageOut`].
-    pub(crate) fn step(&mut self, look: Look, may_freeze: bool, times: FreezeTimes) -> Step {
-        let now = look.at;
+    /// Decides the next step. Call it again after [`FreezeStep::Thaw`] and [`FreezeStep::PageOut`].
+    pub(crate) fn step(&mut self, sample: ActivitySample, may_freeze: bool, times: FreezeTimes) -> FreezeStep {
+        let now = sample.at;
         match &mut self.phase {
-            Phase::Unfit { until, .. } if now < *until => Step::Wait(*until - now),
-            Phase::Unfit { .. } => {
-                self.phase = Phase::Awake;
-                Step::Wait(Duration::ZERO)
+            FreezePhase::Unfit { until, .. } if now < *until => FreezeStep::Wait(*until - now),
+            FreezePhase::Unfit { .. } => {
+                self.phase = FreezePhase::Awake;
+                FreezeStep::Wait(Duration::ZERO)
             }
-            Phase::Awake if may_freeze => {
-                self.phase = Phase::Quieting { quiet: look, since: now };
-                Step::Wait(LOOK.min(times.quiet))
+            FreezePhase::Awake if may_freeze => {
+                self.phase = FreezePhase::Quieting { quiet: sample, since: now };
+                FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet))
             }
-            Phase::Awake => Step::Wait(LOOK),
+            FreezePhase::Awake => FreezeStep::Wait(SAMPLE_INTERVAL),
             _ if !may_freeze => {
-                let was_frozen = matches!(self.phase, Phase::Frozen { .. });
-                self.phase = Phase::Awake;
-                if was_frozen { Step::Thaw } else { Step::Wait(LOOK) }
+                let was_frozen = matches!(self.phase, FreezePhase::Frozen { .. });
+                self.phase = FreezePhase::Awake;
+                if was_frozen { FreezeStep::Thaw } else { FreezeStep::Wait(SAMPLE_INTERVAL) }
             }
-            Phase::Quieting { quiet, .. } => {
-                if is_used(quiet.arrivals, look.arrivals) {
-                    *quiet = look;
-                    return Step::Wait(self.postpone(now, times, "something arrives for it all the time"));
+            FreezePhase::Quieting { quiet, .. } => {
+                if is_used(quiet.arrivals, sample.arrivals) {
+                    *quiet = sample;
+                    return FreezeStep::Wait(self.postpone(now, times, "it receives traffic continuously"));
                 }
                 let lasts = now - quiet.at;
                 if lasts < times.quiet {
-                    return Step::Wait(LOOK.min(times.quiet - lasts));
+                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet - lasts));
                 }
-                if look.busy.saturating_sub(quiet.busy) > lasts / IDLE_PART {
-                    *quiet = look;
-                    return Step::Wait(self.postpone(now, times, "it uses the processor without being called"));
+                if sample.cpu_time.saturating_sub(quiet.cpu_time) > lasts / IDLE_CPU_DIVISOR {
+                    *quiet = sample;
+                    return FreezeStep::Wait(self.postpone(now, times, "it uses CPU without receiving requests"));
                 }
-                if look.has_command {
-                    return Step::Wait(self.postpone(now, times, "a command is executed in it"));
+                if sample.has_command {
+                    return FreezeStep::Wait(self.postpone(now, times, "an exec command is running in it"));
                 }
-                Step::Freeze
+                FreezeStep::Freeze
             }
-            Phase::Frozen { arrivals, memory } => {
+            FreezePhase::Frozen { arrivals, memory } => {
                 let (seen, memory) = (*arrivals, *memory);
-                if look.arrivals != seen || look.has_command {
-                    self.arrived(seen, look, memory);
-                    return Step::Thaw;
+                if sample.arrivals != seen || sample.has_command {
+                    self.arrived(seen, sample, memory);
+                    return FreezeStep::Thaw;
                 }
                 match memory {
-                    Memory::Resident { until } if until <= now => {
-                        // Again, if it fails.
-                        let memory = Memory::Resident { until: now + times.page_out.max(PAGE_OUT_AGAIN) };
-                        self.phase = Phase::Frozen { arrivals: seen, memory };
-                        Step::PageOut
+                    PodMemory::Resident { until } if until <= now => {
+                        // Schedules a retry in case the page-out fails.
+                        let memory = PodMemory::Resident { until: now + times.page_out.max(PAGE_OUT_RETRY_DELAY) };
+                        self.phase = FreezePhase::Frozen { arrivals: seen, memory };
+                        FreezeStep::PageOut
                     }
-                    _ => Step::Wait(LOOK_FROZEN),
+                    _ => FreezeStep::Wait(SAMPLE_INTERVAL_FROZEN),
                 }
             }
-            Phase::Visited { arrivals, began, last, memory } => {
-                if is_used(*arrivals, look.arrivals) {
+            FreezePhase::Visited { arrivals, began, last, memory } => {
+                if is_used(*arrivals, sample.arrivals) {
                     let (seen, memory) = (*arrivals, *memory);
-                    self.arrived(seen, look, memory);
-                    return Step::Wait(LOOK.min(times.quiet));
+                    self.arrived(seen, sample, memory);
+                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet));
                 }
-                if *arrivals != look.arrivals || look.has_command {
-                    (*arrivals, *last) = (look.arrivals, now);
+                if *arrivals != sample.arrivals || sample.has_command {
+                    (*arrivals, *last) = (sample.arrivals, now);
                 }
                 if now - *began > VISIT_MAX {
-                    self.phase = Phase::Quieting { quiet: look, since: now };
-                    return Step::Wait(LOOK.min(times.quiet));
+                    self.phase = FreezePhase::Quieting { quiet: sample, since: now };
+                    return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet));
                 }
                 let lasts = now - *last;
-                if lasts < VISIT { Step::Wait(VISIT - lasts) } else { Step::Freeze }
+                if lasts < VISIT { FreezeStep::Wait(VISIT - lasts) } else { FreezeStep::Freeze }
             }
         }
     }
 
-    /// The pod is frozen, and nothing has arrived since `arrivals` were read.
+    /// Records that the pod is frozen, and that nothing has arrived since `arrivals` were read.
     pub(crate) fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
         let memory = match self.phase {
-            Phase::Visited { memory, .. } => memory,
-            _ => Memory::Resident { until: now + times.page_out },
+            FreezePhase::Visited { memory, .. } => memory,
+            _ => PodMemory::Resident { until: now + times.page_out },
         };
-        self.phase = Phase::Frozen { arrivals, memory };
+        self.phase = FreezePhase::Frozen { arrivals, memory };
     }
 
-    /// The memory of the frozen pod is out.
+    /// Records that the frozen pod's memory is paged out.
     pub(crate) fn paged_out(&mut self) {
-        if let Phase::Frozen { memory, .. } | Phase::Visited { memory, .. } = &mut self.phase {
-            *memory = Memory::PagedOut;
+        if let FreezePhase::Frozen { memory, .. } | FreezePhase::Visited { memory, .. } = &mut self.phase {
+            *memory = PodMemory::PagedOut;
         }
     }
 
-    /// The pod is not frozen: something arrived meanwhile, or there is a reason that may end soon.
-    /// Returns when to look again.
-    pub(crate) fn disturbed(&mut self, look: Look, times: FreezeTimes, reason: Option<&'static str>) -> Duration {
+    /// Records that a freeze was aborted, by an arrival or for a transient `reason`. Returns the delay until the next
+    /// sample.
+    pub(crate) fn aborted(
+        &mut self,
+        sample: ActivitySample,
+        times: FreezeTimes,
+        reason: Option<&'static str>,
+    ) -> Duration {
         match (&mut self.phase, reason) {
-            (Phase::Quieting { .. }, Some(reason)) => self.postpone(look.at, times, reason),
-            // The next look takes what has arrived into account.
-            (Phase::Quieting { .. }, None) => Duration::ZERO,
-            (Phase::Visited { last, .. }, _) => {
-                *last = look.at;
+            (FreezePhase::Quieting { .. }, Some(reason)) => self.postpone(sample.at, times, reason),
+            // The next sample accounts for the arrival.
+            (FreezePhase::Quieting { .. }, None) => Duration::ZERO,
+            (FreezePhase::Visited { last, .. }, _) => {
+                *last = sample.at;
                 VISIT
             }
-            _ => LOOK,
+            _ => SAMPLE_INTERVAL,
         }
     }
 
-    /// Something has arrived for a pod that is frozen or was thawed for a visit.
-    fn arrived(&mut self, seen: Arrivals, look: Look, memory: Memory) {
-        self.phase = if is_used(seen, look.arrivals) {
-            Phase::Quieting { quiet: look, since: look.at }
+    /// Records an arrival for a pod that is frozen or was thawed for a visit.
+    fn arrived(&mut self, seen: Arrivals, sample: ActivitySample, memory: PodMemory) {
+        self.phase = if is_used(seen, sample.arrivals) {
+            FreezePhase::Quieting { quiet: sample, since: sample.at }
         } else {
-            Phase::Visited { arrivals: look.arrivals, began: look.at, last: look.at, memory }
+            FreezePhase::Visited { arrivals: sample.arrivals, began: sample.at, last: sample.at, memory }
         };
     }
 
     fn postpone(&mut self, now: Instant, times: FreezeTimes, reason: &'static str) -> Duration {
-        if let Phase::Quieting { since, .. } = self.phase
-            && now - since > times.quiet + TRIES_MAX
+        if let FreezePhase::Quieting { since, .. } = self.phase
+            && now - since > times.quiet + UNFIT_AFTER
         {
-            self.phase = Phase::Unfit { reason, until: now + UNFIT };
+            self.phase = FreezePhase::Unfit { reason, until: now + UNFIT_BACKOFF };
         }
-        LOOK.min(times.quiet)
+        SAMPLE_INTERVAL.min(times.quiet)
     }
 }
 
-/// Whether more than visits has arrived.
+/// Returns whether traffic other than visits has arrived.
 fn is_used(before: Arrivals, now: Arrivals) -> bool {
     (before.calls, before.data) != (now.calls, now.data)
 }

@@ -13,20 +13,20 @@ use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::net;
 use tokio::sync::watch;
 
-use super::{Exchange, Uids};
+use super::{FreezerChannels, Uids};
 
-/// Between two reports while nothing changes.
+/// Interval between reports while nothing changes.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Between two reports at least.
+/// Minimum interval between reports.
 const SPACING: Duration = Duration::from_millis(50);
 const DEADLINE: Duration = Duration::from_secs(2);
-/// How long an answer holds without a further one: calls thaw pods without a gateway, and one that is replaced must not cost
-/// the memory of all frozen pods.
-const HOLDS: Duration = Duration::from_secs(600);
+/// Time for which the last response stays valid. Requests thaw pods without a gateway, so replacing a gateway need not
+/// thaw all frozen pods.
+const RESPONSE_TTL: Duration = Duration::from_secs(600);
 
-/// `address`: host and port of the gateways' peer port. Ends with the freezer.
-pub(crate) async fn follow_gateways(address: String, client: PeerClient, exchange: Exchange) {
-    let Exchange { mut reports, allowed } = exchange;
+/// Reports to the gateways until the freezer stops. `address` is the host and port of their peer port.
+pub(crate) async fn report_to_gateways(address: String, client: PeerClient, channels: FreezerChannels) {
+    let FreezerChannels { mut reports, allowed } = channels;
     let mut answered: Option<Instant> = None;
     loop {
         let pods = Arc::clone(&reports.borrow_and_update());
@@ -37,7 +37,7 @@ pub(crate) async fn follow_gateways(address: String, client: PeerClient, exchang
                 answered = Some(now);
                 allow(&allowed, answer);
             }
-            None if answered.is_none_or(|at| now - at > HOLDS) => allow(&allowed, BTreeSet::new()),
+            None if answered.is_none_or(|at| now - at > RESPONSE_TTL) => allow(&allowed, BTreeSet::new()),
             None => {}
         }
         tokio::time::sleep(SPACING).await;
@@ -60,7 +60,7 @@ fn allow(allowed: &watch::Sender<Uids>, pods: BTreeSet<Arc<str>>) {
     });
 }
 
-/// The pods that all gateways which answer want frozen. `None`: none answers.
+/// Returns the pods that every responding gateway allows to be frozen, or `None` if no gateway responds.
 async fn ask(address: &str, client: &PeerClient, pods: &[(Arc<str>, PodReport)]) -> Option<BTreeSet<Arc<str>>> {
     let reports: Vec<&PodReport> = pods.iter().map(|(_, report)| report).collect();
     let request = Bytes::from(serde_json::to_vec(&reports).ok()?);
@@ -72,6 +72,6 @@ async fn ask(address: &str, client: &PeerClient, pods: &[(Arc<str>, PodReport)])
     if answers.is_empty() {
         return None;
     }
-    let is_allowed = |place: usize| answers.iter().all(|answer| answer.get(place) == Some(&true));
-    Some(pods.iter().enumerate().filter(|(place, _)| is_allowed(*place)).map(|(_, (uid, _))| Arc::clone(uid)).collect())
+    let is_allowed = |index: usize| answers.iter().all(|answer| answer.get(index) == Some(&true));
+    Some(pods.iter().enumerate().filter(|(index, _)| is_allowed(*index)).map(|(_, (uid, _))| Arc::clone(uid)).collect())
 }

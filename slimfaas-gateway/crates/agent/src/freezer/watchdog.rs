@@ -1,7 +1,7 @@
-//! Thaws all pods when the agent ends, however it ends.
+//! Thaws all pods when the agent exits, even if it crashes.
 //!
-//! The agent and its watchdog are two containers of a pod. Each holds the lock of a file for as long as it lives, and the
-//! kernel releases it. The watchdog waits for the agent's lock; the agent looks whether the watchdog's is held.
+//! The agent and its watchdog are two containers of a pod. Each holds the lock of a file for as long as it lives, and
+//! the kernel releases it. The watchdog waits for the agent's lock; the agent checks whether the watchdog's is held.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,10 +15,11 @@ use super::containers;
 const AGENT: &str = "agent.lock";
 const WATCHDOG: &str = "watchdog.lock";
 
-/// Between two looks while no agent runs: containers may have been frozen by one that ended before this watchdog began.
-const LOOK: Duration = Duration::from_secs(1);
+/// Poll interval while no agent is running. An agent that exited before this watchdog started may have frozen
+/// containers.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Held for as long as the file is open. The watchdog holds it only for moments, so this does not wait long.
+/// Acquires the agent's lock, which is held while the file is open. The watchdog holds it only briefly.
 pub(super) fn lock_as_agent(dir: &Path) -> io::Result<File> {
     lock(&dir.join(AGENT), FlockOperation::LockExclusive)
 }
@@ -28,7 +29,11 @@ pub(super) fn is_running(dir: &Path) -> bool {
     free.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Runs until the process is killed. `root`: of the cgroup v2 hierarchy.
+/// Runs the watchdog until the process is killed. `dir` is shared with the agent, and `root` is the root of the cgroup
+/// v2 hierarchy.
+///
+/// # Errors
+/// Fails if the lock files in `dir` cannot be created or locked.
 #[expect(clippy::disallowed_methods, reason = "the process does nothing else")]
 pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
     let _own = lock(&dir.join(WATCHDOG), FlockOperation::LockExclusive)?;
@@ -36,11 +41,11 @@ pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
         let agent = lock_as_agent(dir)?;
         match containers::thaw_all(root) {
             Ok(0) => {}
-            Ok(containers) => tracing::warn!(containers, "no agent runs; thawed its frozen containers"),
+            Ok(containers) => tracing::warn!(containers, "thawed frozen containers because no agent is running"),
             Err(error) => tracing::error!(%error, "failed to thaw containers; will retry"),
         }
         drop(agent);
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -58,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_tell_who_runs() {
+    fn lock_shows_whether_the_watchdog_is_running() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(!is_running(dir.path()));
         let watchdog = lock(&dir.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");

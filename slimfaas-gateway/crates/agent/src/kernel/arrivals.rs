@@ -1,4 +1,4 @@
-//! The program that counts what arrives for pods that may be frozen, and its maps.
+//! The eBPF program that counts incoming traffic of pods that may be frozen, and its maps.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,25 +10,26 @@ use aya::maps::{MapData, MapError, PerCpuHashMap, PerCpuValues, RingBuf};
 use slimfaas_ebpf::contract::{Arrivals, map_names};
 
 use super::maps::{KernelMap, take};
-use super::{ARRIVALS, KernelError, attach, attachable};
+use super::{ARRIVALS, KernelError, attachable};
+use crate::bpf;
 
-/// Pods are named by the inode number of their cgroup.
-pub struct ArrivalCounters {
+/// Counters of incoming traffic per pod. Pods are identified by the inode number of their cgroup.
+pub(crate) struct ArrivalCounters {
     program: OwnedFd,
-    /// One value for each processor.
+    /// The counters, with one value per CPU.
     arrivals: PerCpuHashMap<MapData, u64, [u8; 24]>,
     frozen: KernelMap<u64, u32>,
-    /// Not pinned: without an agent, nothing is frozen.
+    /// Links by pod. They are not pinned, since nothing is frozen without an agent.
     links: BTreeMap<u64, OwnedFd>,
 }
 
-/// Inode numbers of frozen pods for which something has arrived.
-pub type ThawReports = RingBuf<MapData>;
+/// Ring buffer with the cgroup inode numbers of frozen pods that received traffic.
+pub(crate) type ThawReports = RingBuf<MapData>;
 
 impl ArrivalCounters {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<(Self, ThawReports), KernelError> {
         let reports = RingBuf::try_from(take(ebpf, map_names::THAWS)?);
-        let fail = |source| KernelError::Link { name: ARRIVALS.0, doing: "copy", source };
+        let fail = |source| KernelError::Link { name: ARRIVALS.0, operation: "copy", source };
         let counters = Self {
             arrivals: PerCpuHashMap::try_from(take(ebpf, map_names::ARRIVALS)?).map_err(fail_to_use)?,
             frozen: KernelMap::take(ebpf, map_names::FROZEN)?,
@@ -38,19 +39,19 @@ impl ArrivalCounters {
         Ok((counters, reports.map_err(|error| KernelError::map(map_names::THAWS, error))?))
     }
 
-    /// Counts what arrives for a pod from now on.
-    pub fn follow(&mut self, pod: u64, cgroup: &Path) -> Result<(), KernelError> {
-        let none = vec![Arrivals::default().to_bytes(); processors()?];
-        let none = PerCpuValues::try_from(none).map_err(KernelError::Processors)?;
+    /// Starts counting a pod's incoming traffic.
+    pub(crate) fn follow(&mut self, pod: u64, cgroup: &Path) -> Result<(), KernelError> {
+        let none = vec![Arrivals::default().to_bytes(); cpu_count()?];
+        let none = PerCpuValues::try_from(none).map_err(KernelError::CpuCount)?;
         self.arrivals.insert(pod, none, 0).map_err(fail_to_use)?;
         let file = File::open(cgroup).map_err(|source| KernelError::Cgroup { path: cgroup.to_owned(), source })?;
-        let link = attach::create_link(self.program.as_fd(), file.as_fd(), ARRIVALS.1);
-        let link = link.map_err(|source| KernelError::Link { name: ARRIVALS.0, doing: "attach", source })?;
+        let link = bpf::create_link(self.program.as_fd(), file.as_fd(), ARRIVALS.1);
+        let link = link.map_err(|source| KernelError::Link { name: ARRIVALS.0, operation: "attach", source })?;
         self.links.insert(pod, link);
         Ok(())
     }
 
-    pub fn forget(&mut self, pod: u64) -> Result<(), KernelError> {
+    pub(crate) fn forget(&mut self, pod: u64) -> Result<(), KernelError> {
         self.links.remove(&pod);
         self.frozen.remove(&pod)?;
         match self.arrivals.remove(&pod) {
@@ -59,7 +60,7 @@ impl ArrivalCounters {
         }
     }
 
-    pub fn read(&self, pod: u64) -> Result<Arrivals, KernelError> {
+    pub(crate) fn read(&self, pod: u64) -> Result<Arrivals, KernelError> {
         let parts = self.arrivals.get(&pod, 0).map_err(fail_to_use)?;
         Ok(parts.iter().map(Arrivals::from_bytes).fold(Arrivals::default(), |sum, part| Arrivals {
             calls: sum.calls + part.calls,
@@ -68,7 +69,7 @@ impl ArrivalCounters {
         }))
     }
 
-    /// Has the next arrival for the pod reported.
+    /// Requests a thaw report for the pod's next arrival.
     pub(crate) fn report_next(&mut self, pod: u64) -> Result<(), KernelError> {
         self.frozen.insert(&pod, &1)
     }
@@ -78,6 +79,6 @@ fn fail_to_use(error: MapError) -> KernelError {
     KernelError::map(map_names::ARRIVALS, error)
 }
 
-fn processors() -> Result<usize, KernelError> {
-    aya::util::nr_cpus().map_err(|(_, error)| KernelError::Processors(error))
+fn cpu_count() -> Result<usize, KernelError> {
+    aya::util::nr_cpus().map_err(|(_, error)| KernelError::CpuCount(error))
 }

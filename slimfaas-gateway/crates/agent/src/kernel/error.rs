@@ -10,26 +10,66 @@ use aya::programs::ProgramError;
 
 use crate::pins::PinsError;
 
+/// A failed BPF operation.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
+    /// The ELF object could not be parsed, or its maps could not be created.
     #[error("cannot load the eBPF programs: {0}{hint}", hint = hint(.0))]
     Load(#[source] Box<EbpfError>),
-    #[error("cannot {doing} the program {name}: {source}{hint}", hint = hint(.source))]
-    Program { name: &'static str, doing: &'static str, source: Box<ProgramError> },
-    #[error("cannot {doing} the program {name}: {source}{hint}", hint = hint(.source))]
-    Link { name: &'static str, doing: &'static str, source: io::Error },
+    /// A program could not be loaded or queried.
+    #[error("cannot {operation} the program {name}: {source}{hint}", hint = hint(.source))]
+    Program {
+        /// Name of the eBPF program.
+        name: &'static str,
+        /// The operation that failed, as a verb.
+        operation: &'static str,
+        /// The underlying error.
+        source: Box<ProgramError>,
+    },
+    /// A link could not be created, pinned or detached.
+    #[error("cannot {operation} the program {name}: {source}{hint}", hint = hint(.source))]
+    Link {
+        /// Name of the eBPF program.
+        name: &'static str,
+        /// The operation that failed, as a verb.
+        operation: &'static str,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The ELF object has no program or map of this name.
     #[error("the eBPF programs have no {0}: they were built for another version of the agent")]
     Missing(&'static str),
+    /// A map could not be read or written.
     #[error("cannot use the map {name}: {source}{hint}", hint = hint(.source))]
-    Map { name: &'static str, source: Box<MapError> },
+    Map {
+        /// Name of the map.
+        name: &'static str,
+        /// The underlying error.
+        source: Box<MapError>,
+    },
+    /// A map has reached its maximum number of entries.
     #[error("the map {name} is full: {source}")]
-    Full { name: &'static str, source: Box<MapError> },
+    Full {
+        /// Name of the map.
+        name: &'static str,
+        /// The underlying error.
+        source: Box<MapError>,
+    },
+    /// A cgroup could not be opened or queried.
     #[error("cannot use the cgroup {path}: {source}")]
-    Cgroup { path: PathBuf, source: io::Error },
+    Cgroup {
+        /// Directory of the cgroup.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The reader of the programs' log could not be set up.
     #[error("cannot read the log of the eBPF programs: {0}")]
     Log(String),
-    #[error("cannot count the processors: {0}")]
-    Processors(#[source] io::Error),
+    /// The number of CPUs, which per-CPU maps need, is unknown.
+    #[error("cannot count the CPUs: {0}")]
+    CpuCount(#[source] io::Error),
+    /// An operation in the bpffs failed.
     #[error(transparent)]
     Pins(#[from] PinsError),
 }
@@ -48,8 +88,8 @@ impl KernelError {
         Self::Load(Box::new(source))
     }
 
-    pub(super) fn program(name: &'static str, doing: &'static str, source: ProgramError) -> Self {
-        Self::Program { name, doing, source: Box::new(source) }
+    pub(super) fn program(name: &'static str, operation: &'static str, source: ProgramError) -> Self {
+        Self::Program { name, operation, source: Box::new(source) }
     }
 
     pub(super) fn map(name: &'static str, source: MapError) -> Self {

@@ -6,7 +6,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use super::{KernelError, attach};
+use super::KernelError;
+use crate::bpf;
 use crate::pins::{Pins, remove_links};
 
 /// A loaded program and where it attaches.
@@ -18,11 +19,11 @@ pub(super) struct Attachable<'a> {
 }
 
 pub(super) struct CgroupLinks {
-    /// `None`: links end with this process.
+    /// Directory for pinning; with `None`, links end with this process.
     pins: Option<Pins>,
     /// The pins of this start; created with the first link.
     dir: Option<PathBuf>,
-    /// By name; open unless pinned.
+    /// Links by name, with their file descriptor unless they are pinned.
     links: BTreeMap<String, Option<OwnedFd>>,
 }
 
@@ -32,15 +33,15 @@ impl CgroupLinks {
     }
 
     pub(super) fn add(&mut self, link: String, what: Attachable<'_>, cgroup: &Path) -> Result<(), KernelError> {
-        let fail = |doing| move |source| KernelError::Link { name: what.name, doing, source };
+        let fail = |operation| move |source| KernelError::Link { name: what.name, operation, source };
         let file = File::open(cgroup).map_err(|source| KernelError::Cgroup { path: cgroup.to_owned(), source })?;
-        let open = attach::create_link(what.program, file.as_fd(), what.attach_type).map_err(fail("attach"))?;
+        let open = bpf::create_link(what.program, file.as_fd(), what.attach_type).map_err(fail("attach"))?;
         if let (Some(pins), None) = (&self.pins, &self.dir) {
             self.dir = Some(pins.new_links()?);
         }
         let kept = match &self.dir {
             Some(dir) => {
-                attach::pin(&open, &dir.join(&link)).map_err(fail("pin"))?;
+                bpf::pin(&open, &dir.join(&link)).map_err(fail("pin"))?;
                 None
             }
             None => Some(open),
@@ -52,7 +53,7 @@ impl CgroupLinks {
     pub(super) fn remove(&mut self, link: &str) -> io::Result<()> {
         if let Some(dir) = &self.dir {
             let file = dir.join(link);
-            attach::detach_pinned(&file)?;
+            bpf::detach_pinned(&file)?;
             fs::remove_file(&file)?;
         }
         self.links.remove(link);
@@ -63,8 +64,8 @@ impl CgroupLinks {
         self.links.contains_key(link)
     }
 
-    pub(super) fn beginning_with(&self, beginning: &str) -> Vec<String> {
-        self.links.keys().filter(|link| link.starts_with(beginning)).cloned().collect()
+    pub(super) fn with_prefix(&self, prefix: &str) -> Vec<String> {
+        self.links.keys().filter(|link| link.starts_with(prefix)).cloned().collect()
     }
 
     /// Detaches the links of earlier starts.

@@ -28,7 +28,7 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
         self.map.insert(key, value, 0).map_err(|error| KernelError::map(self.name, error))
     }
 
-    /// A missing key is no error.
+    /// Removes an entry; a missing key is not an error.
     pub(super) fn remove(&mut self, key: &K) -> Result<(), KernelError> {
         match self.map.remove(key) {
             Err(MapError::KeyNotFound) | Ok(()) => Ok(()),
@@ -37,7 +37,7 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
     }
 
     fn read(&self) -> Result<Vec<(K, V)>, KernelError> {
-        self.map.iter().map(|element| element.map_err(|error| KernelError::map(self.name, error))).collect()
+        self.map.iter().map(|entry| entry.map_err(|error| KernelError::map(self.name, error))).collect()
     }
 }
 
@@ -51,14 +51,19 @@ pub(super) struct Maps {
     counters: PerCpuArray<MapData, u64>,
 }
 
+/// The cumulative counters of the eBPF programs.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct KernelCounters {
+    /// Connections to guarded ports, by the guard's decision.
     pub outcomes: BTreeMap<GuardOutcome, u64>,
+    /// Numbers of written, refused, verified and forged tags.
     pub counted: BTreeMap<Counter, u64>,
 }
 
+/// A source of forged tags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Forger {
+    /// Source IP address of the packets.
     pub address: IpAddr,
     /// Forged tags since the address was last evicted.
     pub count: u64,
@@ -107,9 +112,9 @@ impl Maps {
     }
 
     pub(super) fn counters(&self) -> Result<KernelCounters, KernelError> {
-        let count = |place: usize| {
-            let place = u32::try_from(place).expect("there are few counters");
-            let values = self.counters.get(&place, 0).map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
+        let count = |index: usize| {
+            let index = u32::try_from(index).expect("there are few counters");
+            let values = self.counters.get(&index, 0).map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
             Ok::<u64, KernelError>(values.iter().sum())
         };
         let mut counters = KernelCounters::default();

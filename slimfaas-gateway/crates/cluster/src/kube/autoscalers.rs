@@ -1,4 +1,4 @@
-//! Which workloads a HorizontalPodAutoscaler targets. Pure.
+//! Tracks the workloads that HorizontalPodAutoscalers target. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct AutoscalerFacts {
 }
 
 impl AutoscalerFacts {
-    /// `None` when it is being deleted, or lacks a field that every stored object has.
+    /// Extracts the facts, or returns `None` if the object is being deleted or lacks a required field.
     pub(super) fn of(object: HorizontalPodAutoscaler) -> Option<Self> {
         let (metadata, spec) = (object.metadata, object.spec?);
         if metadata.deletion_timestamp.is_some() {
@@ -44,7 +44,7 @@ impl AutoscalerFacts {
 pub(super) struct Autoscalers(BTreeMap<Uid, AutoscalerFacts>);
 
 impl Autoscalers {
-    /// Returns the workloads that may have got another autoscaler.
+    /// Stores an autoscaler and returns the workloads whose autoscaler may have changed.
     pub(super) fn put(&mut self, facts: AutoscalerFacts) -> Vec<PodOwner> {
         let target = facts.target.clone();
         match self.0.insert(Uid::clone(&facts.uid), facts.clone()) {

@@ -7,34 +7,34 @@ use slimfaas_model::problem::Problem;
 use slimfaas_runtime::drain;
 use tokio::sync::mpsc;
 
-use super::permissions::MissingPermissions;
+use super::rbac::MissingPermissions;
 
-/// Queued Events; more are dropped, since they are only informational.
+/// Maximum number of queued Events; more are dropped, since they are only informational.
 const WAITING_MAX: usize = 256;
 
-/// The API allows 1024 bytes of note.
+/// Maximum length of an Event's note, in bytes. The API allows 1024.
 const NOTE_MAX: usize = 1000;
 
-/// The API allows 128 characters of action.
+/// Maximum length of an Event's action, in bytes. The API allows 128.
 const ACTION_MAX: usize = 120;
 
 /// Queues Events without waiting.
 #[derive(Clone)]
-pub(super) struct Announcer(mpsc::Sender<Announcement>);
+pub(super) struct EventSender(mpsc::Sender<QueuedEvent>);
 
-pub(super) struct Announcements(mpsc::Receiver<Announcement>);
+pub(super) struct EventQueue(mpsc::Receiver<QueuedEvent>);
 
-pub(super) struct Announcement {
+pub(super) struct QueuedEvent {
     about: ObjectReference,
     event: Event,
 }
 
-pub(super) fn channel() -> (Announcer, Announcements) {
+pub(super) fn channel() -> (EventSender, EventQueue) {
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
-    (Announcer(sender), Announcements(receiver))
+    (EventSender(sender), EventQueue(receiver))
 }
 
-impl Announcer {
+impl EventSender {
     pub(super) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
         let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
         let note = format!("from {from} to {to} replicas: {why}");
@@ -46,7 +46,7 @@ impl Announcer {
         self.send(about, EventType::Warning, "NotScaled", format!("ScaleTo{to}"), error.to_owned());
     }
 
-    /// What the owners of a function have to do, in the words of `scaler::explain`.
+    /// Queues a warning that a function needs its owner's attention; `text` is the scaler's explanation.
     pub(super) fn attention(&self, about: ObjectReference, text: &str) {
         self.send(about, EventType::Warning, "NeedsAttention", text.to_owned(), text.to_owned());
     }
@@ -64,14 +64,14 @@ impl Announcer {
             action: shortened(action, ACTION_MAX),
             secondary: None,
         };
-        if self.0.try_send(Announcement { about, event }).is_err() {
+        if self.0.try_send(QueuedEvent { about, event }).is_err() {
             tracing::warn!("dropped a Kubernetes Event: {WAITING_MAX} are already queued");
         }
     }
 }
 
-impl Announcements {
-    /// `instance` is the name of this gateway's pod.
+impl EventQueue {
+    /// Publishes queued Events until the drain. `instance` is the name of this gateway's pod.
     pub(super) async fn run(
         mut self,
         client: Client,
@@ -82,7 +82,7 @@ impl Announcements {
         let reporter = Reporter { controller: "slimfaas".to_owned(), instance: Some(instance) };
         let recorder = Recorder::new(client, reporter);
         loop {
-            let Announcement { about, event } = tokio::select! {
+            let QueuedEvent { about, event } = tokio::select! {
                 biased;
                 () = end.signaled() => return,
                 next = self.0.recv() => match next {
@@ -121,13 +121,13 @@ mod tests {
 
     #[tokio::test]
     async fn drops_events_when_the_queue_is_full() {
-        let (announcer, mut announcements) = channel();
+        let (event_sender, mut event_queue) = channel();
         for number in 0..WAITING_MAX + 10 {
-            announcer.scaled(ObjectReference::default(), 0, u32::try_from(number).unwrap(), "a test");
+            event_sender.scaled(ObjectReference::default(), 0, u32::try_from(number).unwrap(), "a test");
         }
-        drop(announcer);
+        drop(event_sender);
         let mut count = 0;
-        while announcements.0.recv().await.is_some() {
+        while event_queue.0.recv().await.is_some() {
             count += 1;
         }
         assert_eq!(count, WAITING_MAX);

@@ -16,20 +16,20 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::Trust;
 use slimfaas_table::FunctionReport;
+use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
-use slimfaas_table::view::{Pod, PodState};
 
 use super::Uid;
 use super::autoscalers::{AutoscalerFacts, Autoscalers};
 use super::pod::{BARE_POD, PodFacts, PodOwner, Stage};
-use super::proof::ReadinessProbe;
+use super::readiness::{ProbeResult, ProbeTarget};
 use super::serving::{ReadinessCheck, Serving};
 use super::workload::Workload;
 
-/// The first pods of a StatefulSet are created within this time. A later one follows a former pod, or was added.
+/// Time within which a StatefulSet creates its first pods, in seconds. A later pod is a replacement or an addition.
 const FIRST_PODS_SECS: i64 = 60;
 
-/// Everything that watches and probes have reported.
+/// The workloads, pods and autoscalers that watches have reported, with the results of probes.
 pub(super) struct Index {
     template: UrlTemplate,
     workloads: BTreeMap<Uid, Tracked>,
@@ -38,13 +38,13 @@ pub(super) struct Index {
     by_owner: BTreeMap<PodOwner, BTreeSet<Uid>>,
     by_ip: BTreeMap<IpAddr, BTreeSet<Uid>>,
     autoscalers: Autoscalers,
-    /// `identified` may return something else than at the last `take_identities_changed`.
+    /// The result of `identified` may have changed since the last `take_identities_changed`.
     identities_changed: bool,
 }
 
 struct Tracked {
     workload: Workload,
-    /// Only of functions.
+    /// The parsed annotations; `None` if the workload is not a function.
     parsed: Option<Parsed>,
 }
 
@@ -55,17 +55,17 @@ struct Parsed {
 
 struct TrackedPod {
     facts: PodFacts,
-    proof: Option<ReadinessProbe>,
+    probe: Option<ProbeResult>,
     /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
     /// counts.
     was_ready: Option<i32>,
 }
 
-/// What a change may have changed in the table.
+/// The parts of the table that a change may affect.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Affected {
     pub(super) function: Option<FunctionId>,
-    /// A workload that functions may depend on.
+    /// The change concerns a workload that functions may depend on.
     pub(super) dependency: bool,
 }
 
@@ -73,15 +73,6 @@ impl Affected {
     fn function(id: Option<FunctionId>) -> Self {
         Self { function: id, dependency: false }
     }
-}
-
-/// What a probe needs to know of a pod, before requests are sent to it.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct ProbeTarget {
-    pub(super) uid: Uid,
-    pub(super) instance: i32,
-    pub(super) ip: IpAddr,
-    pub(super) serving: Serving,
 }
 
 impl Index {
@@ -138,8 +129,8 @@ impl Index {
         let uid = Uid::clone(&facts.uid);
         let former = self.take_pod(&uid);
         let unchanged = former.as_ref().is_some_and(|former| former.facts == facts);
-        let proof = former.as_ref().and_then(|former| former.proof).filter(|proof| proof.instance == facts.instance);
-        let proof = proof.or_else(|| ReadinessProbe::of_kubelet(&facts));
+        let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| probe.instance == facts.instance);
+        let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts));
         let same_owner = former.as_ref().is_some_and(|former| former.facts.owner == facts.owner);
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
@@ -149,7 +140,7 @@ impl Index {
         let function = self.workload_of(&facts).map(|workload| workload.id.clone());
         // Pods without a known workload are identified by themselves.
         self.identities_changed |= function.is_none() && !same_owner;
-        self.pods.insert(uid, TrackedPod { facts, proof, was_ready });
+        self.pods.insert(uid, TrackedPod { facts, probe, was_ready });
         if unchanged { Affected::default() } else { Affected::function(function) }
     }
 
@@ -160,7 +151,7 @@ impl Index {
         Affected::function(function)
     }
 
-    /// Returns the functions that it concerns.
+    /// Stores an autoscaler and returns the affected functions.
     pub(super) fn put_autoscaler(&mut self, facts: AutoscalerFacts) -> impl Iterator<Item = FunctionId> + use<> {
         self.autoscalers.put(facts).into_iter().map(PodOwner::into_id)
     }
@@ -169,7 +160,7 @@ impl Index {
         self.autoscalers.remove(uid).into_iter().map(PodOwner::into_id)
     }
 
-    /// True once after changes that concern identities. Finding all identities takes a look at every workload.
+    /// Returns and resets the flag for identity changes, which avoids needless scans of all workloads.
     pub(super) fn take_identities_changed(&mut self) -> bool {
         std::mem::take(&mut self.identities_changed)
     }
@@ -184,16 +175,16 @@ impl Index {
     }
 
     /// Records the result of a probe, unless the pod's container was restarted meanwhile.
-    pub(super) fn put_proof(&mut self, uid: &Uid, proof: ReadinessProbe) -> Affected {
-        let Some(pod) = self.pods.get_mut(uid).filter(|pod| pod.facts.instance == proof.instance) else {
+    pub(super) fn put_probe_result(&mut self, uid: &Uid, probe: ProbeResult) -> Affected {
+        let Some(pod) = self.pods.get_mut(uid).filter(|pod| pod.facts.instance == probe.instance) else {
             return Affected::default();
         };
-        pod.proof = Some(proof);
+        pod.probe = Some(probe);
         let facts = &self.pods[uid].facts;
         Affected::function(self.workload_of(facts).map(|workload| workload.id.clone()))
     }
 
-    /// What the API server has accepted, ahead of the watch.
+    /// Records a replica count that the API server has accepted, before the watch reports it.
     pub(super) fn set_requested(&mut self, uid: &Uid, replicas: u32) {
         if let Some(tracked) = self.workloads.get_mut(uid) {
             tracked.workload.replicas_requested = replicas;
@@ -227,7 +218,7 @@ impl Index {
         uids.filter_map(|uid| self.pods.get(uid)).filter(|pod| pod.facts.stage != Stage::Ended)
     }
 
-    /// What the table should hold of a function; `None`: nothing.
+    /// Returns the table entry for a function, or `None` if there is no such function.
     pub(super) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
         let Tracked { workload, parsed } = self.chosen(id)?;
         let Parsed { spec, problems } = parsed.as_ref()?;
@@ -250,8 +241,8 @@ impl Index {
     fn shown(&self, id: &FunctionId, pod: &TrackedPod) -> Pod {
         let facts = &pod.facts;
         let mut ports = facts.serving.ports.clone();
-        if let Some(proof) = pod.proof {
-            ports[0] = proof.port;
+        if let Some(probe) = pod.probe {
+            ports[0] = probe.port;
         }
         let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, &ports).ok());
         let (address, base_path) = target.map_or((None, None), |target| (Some(target.address), target.base_path));
@@ -263,7 +254,7 @@ impl Index {
         self.template.target(&UrlValues {
             function_name: &id.name,
             namespace: &id.namespace,
-            // A Service of the function's own name, as the original's documents have it.
+            // SlimFaas (.NET) documents a Service with the function's name.
             service_name: Some(&id.name),
             pod_name: Some(pod),
             pod_ip: Some(ip),
@@ -271,17 +262,17 @@ impl Index {
         })
     }
 
-    /// How far the furthest pod of a function is.
+    /// Returns the latest start phase that any pod of a function has reached.
     pub(super) fn phase_reached(&self, id: &FunctionId) -> Option<StartPhase> {
         let workload = self.function_workload(id)?;
         self.pods_of(workload).filter_map(TrackedPod::phase).max()
     }
 
-    /// The pods of functions that requests cannot be sent to yet, and about which a probe can find out more.
-    pub(super) fn to_prove(&self, id: &FunctionId) -> Vec<ProbeTarget> {
+    /// Returns the function's pods that cannot receive requests yet and need a probe.
+    pub(super) fn probe_targets(&self, id: &FunctionId) -> Vec<ProbeTarget> {
         let Some(Tracked { workload, .. }) = self.chosen(id) else { return Vec::new() };
         let wanted = |pod: &TrackedPod| {
-            let is_settled = pod.proof.is_some_and(|proof| proof.answers || pod.facts.ready);
+            let is_settled = pod.probe.is_some_and(|probe| probe.passed || pod.facts.ready);
             let ip = pod.facts.ip.filter(|_| pod.facts.can_serve() && !is_settled)?;
             Some(ProbeTarget {
                 uid: Uid::clone(&pod.facts.uid),
@@ -293,13 +284,13 @@ impl Index {
         self.pods_of(workload).filter_map(wanted).collect()
     }
 
-    /// Whether a workload that is not a function serves; `None`: there is none of this name.
+    /// Returns whether a workload has a ready replica, or `None` if there is no workload of this name.
     pub(super) fn dependency_ready(&self, id: &FunctionId) -> Option<bool> {
         let uids = self.by_id.get(id)?;
         Some(uids.iter().filter_map(|uid| self.workloads.get(uid)).any(|tracked| tracked.workload.replicas_ready > 0))
     }
 
-    /// Who has this address now. An address of two pods proves neither.
+    /// Returns the caller with this IP, or `None` if no pod has it or several pods share it.
     pub(super) fn caller(&self, ip: IpAddr, gateway: Option<&PodOwner>) -> Option<Caller> {
         let uids = self.by_ip.get(&ip)?;
         let uid = uids.first().filter(|_| uids.len() == 1)?;
@@ -316,7 +307,7 @@ impl Index {
         Some(Caller::Pod { workload, trust: parsed.map_or(Trust::Trusted, |parsed| parsed.spec.trust) })
     }
 
-    /// Everything that is wrong with a workload in its owner's hands: what its Events should say.
+    /// Returns the configuration problems of each function workload with this name, to be published as Events.
     pub(super) fn problems(&self, id: &FunctionId) -> Vec<(&Workload, Vec<Problem>)> {
         let uids = self.by_id.get(id).into_iter().flatten();
         let functions = uids.filter_map(|uid| self.workloads.get(uid)).filter(|tracked| tracked.parsed.is_some());
@@ -336,7 +327,7 @@ impl Index {
         functions.map(|tracked| (&tracked.workload, problems(tracked))).collect()
     }
 
-    /// What the pod of this name belongs to; `None`: there is no such pod, or nothing that it belongs to.
+    /// Returns the controller of a pod, or `None` if the pod does not exist or has no controller.
     pub(super) fn owner_of_pod(&self, namespace: &str, name: &str) -> Option<&PodOwner> {
         let mut pods = self.pods.values().map(|pod| &pod.facts);
         let pod = pods.find(|pod| &*pod.namespace == namespace && &*pod.name == name)?;
@@ -348,8 +339,8 @@ impl Index {
         uids.filter_map(|uid| self.pods.get(uid)).map(|pod| &pod.facts)
     }
 
-    /// The pods that their owner wants, by name; unknown when it wants none, or is being deleted: then all pods end,
-    /// and may all come back.
+    /// Returns the names of the pods that `owner` requests. They are unknown while it is scaled to zero or being
+    /// deleted, since all pods may come back.
     pub(super) fn desired_pods(&self, owner: &PodOwner) -> DesiredNodes {
         if &*owner.kind == "StatefulSet" {
             let id = FunctionId { namespace: Arc::clone(&owner.namespace), name: Arc::clone(&owner.name) };
@@ -366,20 +357,20 @@ impl Index {
         DesiredNodes::named(self.owned_by(owner).filter(stays).map(|pod| Arc::clone(&pod.name)))
     }
 
-    /// Every name that has a workload.
+    /// Returns the IDs of all workloads.
     pub(super) fn ids(&self) -> Vec<FunctionId> {
         self.by_id.keys().cloned().collect()
     }
 }
 
 impl TrackedPod {
-    /// Kubernetes' verdict counts once there is one. Before, and only for the first time of each instance, our own
-    /// probe may be quicker. In any case the port must accept connections.
+    /// Returns whether the pod can receive requests. The gateway's own probe counts only until Kubernetes first reports
+    /// the container instance as ready. In any case the port must accept connections.
     fn is_ready(&self) -> bool {
-        let Some(proof) = self.proof.filter(|_| self.facts.can_serve()) else { return false };
+        let Some(probe) = self.probe.filter(|_| self.facts.can_serve()) else { return false };
         let is_first = self.was_ready != Some(self.facts.instance);
-        let may_ask = self.facts.serving.readiness != ReadinessCheck::Opaque;
-        self.facts.ready || (proof.answers && is_first && may_ask && self.facts.others_ready)
+        let can_probe = self.facts.serving.readiness != ReadinessCheck::Opaque;
+        self.facts.ready || (probe.passed && is_first && can_probe && self.facts.others_ready)
     }
 
     fn state(&self) -> PodState {
@@ -409,9 +400,9 @@ fn own_address(facts: &PodFacts) -> Option<IpAddr> {
 
 fn wrong_port(pod: &TrackedPod) -> Option<Problem> {
     let declared = pod.facts.serving.ports[0];
-    let proof = pod.proof.filter(|proof| proof.port != declared)?;
+    let probe = pod.probe.filter(|probe| probe.port != declared)?;
     let message =
-        format!("nothing listens on the declared port {declared}; used instead: {}, the port of its probe", proof.port);
+        format!("nothing listens on the declared port {declared}; used instead: {}, the port of its probe", probe.port);
     Some(Problem::new("containerPort", message))
 }
 

@@ -26,15 +26,15 @@ use slimfaas_table::cluster::seen_runs::SeenRuns;
 use tokio::sync::watch as channel;
 use tokio::time::timeout;
 
-use super::watches::{self, Followed};
+use super::watches::{self, WatchNotice};
 use super::{KubeCluster, Uid};
 
-/// For the API server's answer; the request is repeated later.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a request to the API server; the caller retries later.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOG_CHUNK: usize = 16 * 1024;
 
-/// Watch events that are applied together.
+/// Maximum number of watch events that are applied together.
 const BATCH: usize = 256;
 
 pub(super) struct KubeJobs {
@@ -84,37 +84,37 @@ impl KubeJobs {
 }
 
 fn follow(client: &kube::Client, namespace: &str) -> stream::BoxStream<'static, JobEvent> {
-    let definitions = watches::follow_any(
+    let definitions = watches::into_changes(
         watch(Api::<CronJob>::namespaced(client.clone(), namespace), watches::config()),
         |object: CronJob| {
             let uid: Uid = object.metadata.uid.as_deref()?.into();
             let (id, job, template) = object::definition(object)?;
             Some(JobEvent::Definition(uid, Box::new(JobDefinition { id, job, template })))
         },
-        |followed| match followed {
-            Followed::Gone(uid) => JobEvent::Gone(uid),
-            Followed::Listed => JobEvent::Listed { runs: false },
-            Followed::Failed(error) => JobEvent::Failed("cronjobs", error),
+        |notice| match notice {
+            WatchNotice::Gone(uid) => JobEvent::Gone(uid),
+            WatchNotice::Listed => JobEvent::Listed { runs: false },
+            WatchNotice::Failed(error) => JobEvent::Failed("cronjobs", error),
         },
     );
-    let runs = watches::follow_any(
-        watch(Api::<Job>::namespaced(client.clone(), namespace), watches::config().labels(object::ELEMENT_ID)),
+    let runs = watches::into_changes(
+        watch(Api::<Job>::namespaced(client.clone(), namespace), watches::config().labels(object::RUN_ID)),
         |object: Job| {
             let uid: Uid = object.metadata.uid.as_deref()?.into();
             Some(JobEvent::Run(uid, seen::ObservedRun::of(&object)?))
         },
-        |followed| match followed {
-            Followed::Gone(uid) => JobEvent::Gone(uid),
-            Followed::Listed => JobEvent::Listed { runs: true },
-            Followed::Failed(error) => JobEvent::Failed("jobs", error),
+        |notice| match notice {
+            WatchNotice::Gone(uid) => JobEvent::Gone(uid),
+            WatchNotice::Listed => JobEvent::Listed { runs: true },
+            WatchNotice::Failed(error) => JobEvent::Failed("jobs", error),
         },
     );
     stream::select(definitions, runs).boxed()
 }
 
 impl KubeCluster {
-    /// Follows the jobs of all namespaces until the drain.
-    pub(super) async fn follow_jobs(self: Arc<Self>, mut end: drain::Watch) {
+    /// Watches the jobs of all namespaces until the drain.
+    pub(super) async fn watch_jobs(self: Arc<Self>, mut end: drain::Watch) {
         let namespaces: Vec<&str> = self.namespaces().collect();
         self.jobs.state.lock().unlisted =
             (0..namespaces.len()).flat_map(|number| [(number, false), (number, true)]).collect();
@@ -207,14 +207,14 @@ impl KubeCluster {
 
     /// Sends a request with a timeout, and logs missing permissions.
     async fn request<T>(&self, request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
-        let (code, reason, message) = match timeout(ANSWER_TIMEOUT, request).await {
+        let (code, reason, message) = match timeout(RESPONSE_TIMEOUT, request).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(kube::Error::Api(status))) => {
                 self.permissions.explain_status(&status);
                 (status.code, status.reason, status.message)
             }
             Ok(Err(error)) => (0, String::new(), error.to_string()),
-            Err(_elapsed) => (0, String::new(), format!("no answer in {} s", ANSWER_TIMEOUT.as_secs())),
+            Err(_elapsed) => (0, String::new(), format!("no response in {} s", RESPONSE_TIMEOUT.as_secs())),
         };
         Err(RequestError { code, reason, message })
     }
@@ -244,7 +244,7 @@ impl KubeCluster {
 
     async fn open_log(&self, run: &RunName, follow: bool) -> Result<LogStream, JobError> {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &run.job.namespace);
-        let of_run = ListParams::default().labels(&format!("{}={}", object::ELEMENT_ID, run.id));
+        let of_run = ListParams::default().labels(&format!("{}={}", object::RUN_ID, run.id));
         let found = self.request(pods.list(&of_run)).await.map_err(RequestError::unavailable)?;
         let last = found
             .items
@@ -261,7 +261,7 @@ impl KubeCluster {
         }
     }
 
-    /// The output of one of the function's pods, and of no other pod.
+    /// Opens the log of a pod, provided that the pod belongs to the function.
     pub(super) async fn open_replica_log(
         &self,
         function: &FunctionId,
@@ -270,7 +270,7 @@ impl KubeCluster {
         let own = self.table.view().function(function).map(|function| function.pods.clone()).unwrap_or_default();
         let pod = match &wanted.pod {
             Some(name) => own.iter().find(|pod| *pod.name == **name),
-            None => logs::most_telling(&own),
+            None => logs::most_relevant_pod(&own),
         };
         let name = &pod.ok_or(LogError::Unknown)?.name;
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &function.namespace);
@@ -345,7 +345,7 @@ fn in_chunks(log: impl AsyncRead + Send + 'static) -> LogStream {
     }))
 }
 
-/// `code` is 0 without an answer.
+/// A failed request to the API server. `code` is the HTTP status, or 0 if there was no response.
 struct RequestError {
     code: u16,
     reason: String,

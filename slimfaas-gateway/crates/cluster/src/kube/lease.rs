@@ -15,23 +15,23 @@ use slimfaas_runtime::drain;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
-use super::permissions::MissingPermissions;
+use super::rbac::MissingPermissions;
 
 /// A holder that does not renew for this long loses the lease.
 const DURATION: Duration = Duration::from_secs(8);
 const DURATION_SECONDS: i32 = 8;
 
-/// Between two checks; a holder renews each time.
+/// Interval between checks of the lease; the holder renews it each time.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// For one request. Shorter than what remains after a missed renewal.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one renewal. It is shorter than the lease time that remains after a missed renewal.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The additional delay per ordinal.
 const PER_ORDINAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
-pub(super) struct Candidate {
+pub(super) struct LeaseCandidate {
     pub(super) namespace: String,
     pub(super) lease: String,
     pub(super) name: String,
@@ -41,7 +41,7 @@ pub(super) struct Candidate {
 #[derive(Clone, Debug, PartialEq)]
 struct ObservedLease {
     holder: String,
-    /// Changes with each write.
+    /// The `resourceVersion`, which changes with each write.
     version: Option<String>,
     since: Instant,
 }
@@ -53,13 +53,13 @@ enum LeaseStep {
     Wait,
 }
 
-/// When `me` may take a lease of another holder, or a free one.
-fn free_at(seen: &ObservedLease, me: &Candidate) -> Instant {
+/// Returns the earliest time at which `me` may acquire a lease that it does not hold.
+fn free_at(seen: &ObservedLease, me: &LeaseCandidate) -> Instant {
     let held = if seen.holder.is_empty() { Duration::ZERO } else { DURATION };
     seen.since + held + PER_ORDINAL * me.ordinal
 }
 
-fn step(seen: Option<&ObservedLease>, me: &Candidate, now: Instant) -> LeaseStep {
+fn step(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> LeaseStep {
     match seen {
         None => LeaseStep::Create,
         Some(seen) if seen.holder == me.name || now >= free_at(seen, me) => LeaseStep::Take,
@@ -67,7 +67,7 @@ fn step(seen: Option<&ObservedLease>, me: &Candidate, now: Instant) -> LeaseStep
     }
 }
 
-fn next_check(seen: Option<&ObservedLease>, me: &Candidate, now: Instant) -> Instant {
+fn next_check(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -> Instant {
     let next = now + PERIOD;
     match seen.filter(|seen| seen.holder != me.name) {
         Some(seen) => free_at(seen, me).clamp(now + Duration::from_millis(10), next),
@@ -79,7 +79,7 @@ fn next_check(seen: Option<&ObservedLease>, me: &Candidate, now: Instant) -> Ins
 /// held.
 pub(super) async fn run(
     client: Client,
-    me: Candidate,
+    me: LeaseCandidate,
     permissions: MissingPermissions,
     leads: watch::Sender<bool>,
     mut end: drain::Watch,
@@ -89,7 +89,7 @@ pub(super) async fn run(
     let mut held_until: Option<Instant> = None;
     loop {
         let began = clock::now();
-        match timeout(ANSWER_TIMEOUT, renew(&api, &me, &mut seen)).await.unwrap_or(Err(LeaseError::Timeout)) {
+        match timeout(RESPONSE_TIMEOUT, renew(&api, &me, &mut seen)).await.unwrap_or(Err(LeaseError::Timeout)) {
             // Counted from before the write, while others count from after it.
             Ok(true) => held_until = Some(began + DURATION),
             Ok(false) => held_until = None,
@@ -114,11 +114,11 @@ pub(super) async fn run(
     announce(&leads, false, &me);
     if held_until.is_some() {
         // Without an answer the lease expires.
-        let _released = timeout(ANSWER_TIMEOUT, release(&api, &me)).await.is_ok();
+        let _released = timeout(RESPONSE_TIMEOUT, release(&api, &me)).await.is_ok();
     }
 }
 
-fn announce(leads: &watch::Sender<bool>, holds: bool, me: &Candidate) {
+fn announce(leads: &watch::Sender<bool>, holds: bool, me: &LeaseCandidate) {
     let changed = leads.send_if_modified(|leads| std::mem::replace(leads, holds) != holds);
     if changed {
         tracing::info!(leads = holds, lease = me.lease, "leadership changed");
@@ -127,14 +127,18 @@ fn announce(leads: &watch::Sender<bool>, holds: bool, me: &Candidate) {
 
 #[derive(Debug, thiserror::Error)]
 enum LeaseError {
-    #[error("no answer from the API server in {} s", ANSWER_TIMEOUT.as_secs())]
+    #[error("no response from the API server in {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
     #[error(transparent)]
     Api(#[from] Error),
 }
 
 /// Reads the lease and writes it if necessary. Returns whether this gateway holds it.
-async fn renew(api: &Api<LeaseObject>, me: &Candidate, seen: &mut Option<ObservedLease>) -> Result<bool, LeaseError> {
+async fn renew(
+    api: &Api<LeaseObject>,
+    me: &LeaseCandidate,
+    seen: &mut Option<ObservedLease>,
+) -> Result<bool, LeaseError> {
     let object = api.get_opt(&me.lease).await?;
     let now = clock::now();
     *seen = object.as_ref().map(|object| observe(object, seen.take(), now));
@@ -165,15 +169,15 @@ fn observe(object: &LeaseObject, former: Option<ObservedLease>, now: Instant) ->
     }
 }
 
-async fn release(api: &Api<LeaseObject>, me: &Candidate) -> Result<(), Error> {
+async fn release(api: &Api<LeaseObject>, me: &LeaseCandidate) -> Result<(), Error> {
     if let Some(object) = api.get_opt(&me.lease).await? {
         api.replace(&me.lease, &PostParams::default(), &lease(me, "", Some(&object))).await?;
     }
     Ok(())
 }
 
-/// The successor of `former`. An empty holder releases the lease.
-fn lease(me: &Candidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
+/// Builds the Lease that replaces `former`. An empty holder releases the lease.
+fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
     let now = MicroTime(Timestamp::now());
     let former_spec = former.and_then(|former| former.spec.as_ref());
     let transitions = former_spec.and_then(|spec| spec.lease_transitions).unwrap_or(0);
@@ -204,8 +208,8 @@ fn lease(me: &Candidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObj
 mod tests {
     use super::*;
 
-    fn candidate(name: &str, ordinal: u32) -> Candidate {
-        Candidate { namespace: "demo".to_owned(), lease: "slimfaas".to_owned(), name: name.to_owned(), ordinal }
+    fn candidate(name: &str, ordinal: u32) -> LeaseCandidate {
+        LeaseCandidate { namespace: "demo".to_owned(), lease: "slimfaas".to_owned(), name: name.to_owned(), ordinal }
     }
 
     #[test]

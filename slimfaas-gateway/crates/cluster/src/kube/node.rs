@@ -11,12 +11,14 @@ use slimfaas_config::annotations;
 
 use super::ConnectError;
 use super::pod::{PodFacts, PodOwner, Stage};
-use super::watches::{self, Followed};
+use super::watches::{self, WatchNotice};
 
+/// An event of the watch on a node's pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeChange {
+    /// A pod was added or has changed.
     Pod(Box<NodePod>),
-    /// The containers have ended, or the object was deleted.
+    /// The pod with this UID has ended or was deleted.
     Gone(Arc<str>),
     /// All existing pods were reported.
     Listed,
@@ -24,31 +26,39 @@ pub enum NodeChange {
     Failed(String),
 }
 
+/// A pod, reduced to what the node agent needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodePod {
+    /// UID of the pod, which is part of its cgroup's name.
     pub uid: Arc<str>,
+    /// Name of the pod within its namespace.
     pub name: Arc<str>,
+    /// Workload from which the pod's identity is derived.
     pub owner: PodOwner,
-    /// `None`: its owner has not asked for that, or it is not ready or ends.
+    /// Details for the freezer; `None` if the pod has not opted in, is not ready or is terminating.
     pub freezable: Option<Freezable>,
 }
 
 /// A pod that may be frozen when its function is not needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Freezable {
-    /// The runtime's ids of its containers.
+    /// Container IDs, as the container runtime assigns them.
     pub containers: Vec<Arc<str>>,
-    /// Why it cannot be frozen all the same.
+    /// Reason why the pod cannot be frozen although it has opted in.
     pub obstacle: Option<&'static str>,
 }
 
+/// Watches the pods of `node` in all namespaces. The stream retries after failures and never ends.
+///
+/// # Errors
+/// Fails if the Kubernetes client cannot be configured.
 pub async fn follow(node: &str) -> Result<impl Stream<Item = NodeChange> + Send + use<>, ConnectError> {
     let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
     let config = watches::config().fields(&format!("spec.nodeName={node}"));
-    Ok(watches::follow_any(watch(Api::<PodObject>::all(client), config), node_pod, |followed| match followed {
-        Followed::Gone(uid) => NodeChange::Gone(uid),
-        Followed::Listed => NodeChange::Listed,
-        Followed::Failed(error) => NodeChange::Failed(format!("{error:#}")),
+    Ok(watches::into_changes(watch(Api::<PodObject>::all(client), config), node_pod, |notice| match notice {
+        WatchNotice::Gone(uid) => NodeChange::Gone(uid),
+        WatchNotice::Listed => NodeChange::Listed,
+        WatchNotice::Failed(error) => NodeChange::Failed(format!("{error:#}")),
     }))
 }
 
@@ -57,8 +67,8 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 /// The owner of static pods.
 const STATIC_POD_OWNER: &str = "Node";
 
-/// `None`: the pod has ended, or it is static. The cgroup of a static pod has another UID than its API object, so it cannot
-/// be identified.
+/// Converts a pod, or returns `None` if it has ended or is static. A static pod cannot be identified, because its
+/// cgroup has a different UID than its API object.
 fn node_pod(object: PodObject) -> Option<NodeChange> {
     let facts = PodFacts::of(&object)?;
     let is_static = object.annotations().contains_key(MIRROR) || &*facts.owner.kind == STATIC_POD_OWNER;
@@ -77,7 +87,7 @@ fn freezable(object: &PodObject) -> Option<Freezable> {
     let obstacle = if spec.host_network == Some(true) {
         Some("it uses the node's network")
     } else if spec.priority_class_name.as_deref().is_some_and(|class| class.starts_with("system-")) {
-        Some("it is part of the system")
+        Some("it has a system priority class")
     } else if spec.containers.iter().any(uses_devices) {
         Some("it uses devices")
     } else {
@@ -142,7 +152,7 @@ mod tests {
         for (spec, expected) in [
             (json!({}), None),
             (json!({"hostNetwork": true}), Some("it uses the node's network")),
-            (json!({"priorityClassName": "system-node-critical"}), Some("it is part of the system")),
+            (json!({"priorityClassName": "system-node-critical"}), Some("it has a system priority class")),
             (json!({"containers": gpu}), Some("it uses devices")),
         ] {
             let obstacle = pod(&wanted, &spec, "True").and_then(|pod| pod.freezable?.obstacle);

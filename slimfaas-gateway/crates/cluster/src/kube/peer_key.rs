@@ -17,23 +17,23 @@ use slimfaas_runtime::drain;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::permissions::MissingPermissions;
+use super::rbac::MissingPermissions;
 
-/// The gateways of one namespace form one cluster.
+/// Name of the Secret. It is fixed, since the gateways of one namespace form one cluster.
 const NAME: &str = "slimfaas-peer";
 const ENTRY: &str = "key";
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two checks for a changed Secret.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// Poll interval for changes of the Secret.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After a failure, or while there is no key.
+/// Retry delay after a failure, or while there is no key.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 enum PeerSecretError {
-    #[error("no answer from the API server in {} s", ANSWER_TIMEOUT.as_secs())]
+    #[error("no response from the API server in {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
     #[error("rejected by the API server: {0}")]
     Api(#[from] Error),
@@ -56,13 +56,13 @@ pub(super) async fn share(
     let mut text = key::generate();
     let mut reported = String::new();
     loop {
-        let found = timeout(ANSWER_TIMEOUT, read_or_create(&api, &mut text)).await;
+        let found = timeout(RESPONSE_TIMEOUT, read_or_create(&api, &mut text)).await;
         let pause = match found.unwrap_or(Err(PeerSecretError::Timeout)) {
             Ok(found) => {
                 reported.clear();
                 let found = Arc::new(found);
                 keys.send_if_modified(|known| std::mem::replace(known, Arc::clone(&found)) != found);
-                LOOK_EVERY
+                POLL_INTERVAL
             }
             Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
             Err(error) => {

@@ -13,7 +13,7 @@ use super::serving::{self, Serving};
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct PodFacts {
     pub(super) uid: Uid,
-    /// In seconds since 1970, by the API server's clock.
+    /// Creation time in Unix seconds, by the API server's clock.
     pub(super) created: i64,
     pub(super) namespace: Arc<str>,
     pub(super) name: Arc<str>,
@@ -22,10 +22,10 @@ pub(super) struct PodFacts {
     /// The pod shares its node's address, which therefore does not identify it.
     pub(super) host_network: bool,
     pub(super) serving: Serving,
-    /// Restarts of the serving container; probe results of earlier instances are void.
+    /// Restart count of the serving container; probe results of earlier instances are stale.
     pub(super) instance: i32,
     pub(super) stage: Stage,
-    /// Why it is pending or failing, in Kubernetes' words.
+    /// Message from Kubernetes that explains why the pod is pending or failing.
     pub(super) message: Option<Arc<str>>,
     pub(super) ready: bool,
     /// All readiness gates and containers are ready, except possibly the serving container.
@@ -38,8 +38,11 @@ pub(super) struct PodFacts {
 /// A user who can create pods in a namespace can imitate any workload of that namespace, but none of another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodOwner {
+    /// Namespace of the owner and its pods.
     pub namespace: Arc<str>,
+    /// Kubernetes kind, such as `Deployment` or `Job`.
     pub kind: Arc<str>,
+    /// Name of the owning object.
     pub name: Arc<str>,
 }
 
@@ -57,9 +60,9 @@ const TEMPLATE_HASH: &str = "pod-template-hash";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Stage {
-    /// Not scheduled; with the reason if no node fits.
+    /// The pod is not scheduled; contains the reason if no node fits.
     Pending(Option<String>),
-    /// On a node; the serving container does not run yet.
+    /// The pod is on a node, but the serving container is not running yet.
     Scheduled,
     /// The serving container cannot start or keeps ending, for this reason.
     Failing(String),
@@ -69,7 +72,7 @@ pub(super) enum Stage {
 }
 
 impl PodFacts {
-    /// `None`: fields are missing that every stored object has.
+    /// Extracts the facts, or returns `None` if the object lacks a required field.
     pub(super) fn of(object: &PodObject) -> Option<Self> {
         let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
@@ -127,8 +130,8 @@ fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) 
     }
     let has_node = object.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
     if !has_node {
-        let refused = condition(status, "PodScheduled").filter(|condition| condition.status == "False");
-        return Stage::Pending(refused.and_then(|condition| condition.reason.clone()));
+        let denied = condition(status, "PodScheduled").filter(|condition| condition.status == "False");
+        return Stage::Pending(denied.and_then(|condition| condition.reason.clone()));
     }
     let Some(state) = own.and_then(|own| own.state.as_ref()) else { return Stage::Scheduled };
     let waiting = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref());
@@ -143,7 +146,7 @@ fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) 
     }
 }
 
-/// Why the pod does not run: a container that cannot start or has ended, or no node that fits.
+/// Explains why the pod is not running: a container cannot start or has exited, or no node fits.
 fn message(status: &PodStatus, own: Option<&ContainerStatus>) -> Option<String> {
     let Some(own) = own else {
         return condition(status, "PodScheduled").filter(|condition| !is_true(condition))?.message.clone();
@@ -169,7 +172,7 @@ fn container_status<'a>(status: &'a PodStatus, name: &str) -> Option<&'a Contain
     status.container_statuses.iter().flatten().find(|container| container.name == name)
 }
 
-/// Whether all containers except the serving one are ready.
+/// Returns whether all containers except the serving one are ready.
 fn others_ready(containers: &[Container], serving: &Container, status: &PodStatus) -> bool {
     containers
         .iter()

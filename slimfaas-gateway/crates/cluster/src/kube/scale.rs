@@ -13,12 +13,12 @@ use tokio::time::timeout;
 
 use super::{KubeCluster, Uid};
 
-/// For the API server's answer; the scaler retries.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a request to the API server; the scaler retries.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl KubeCluster {
-    /// Applies only if the replicas are still those that the decision was based on, so that concurrent changes by
-    /// people or autoscalers are kept.
+    /// Sets the replicas if they are still those that the decision was based on, so that concurrent changes by users or
+    /// autoscalers are kept.
     pub(super) async fn patch_scale(&self, scaling: &Scaling) -> Result<(), ScaleError> {
         let Scaling { function, from, to, reason } = scaling;
         let found = {
@@ -36,7 +36,7 @@ impl KubeCluster {
         ]));
         let patch: Patch<()> = Patch::Json(patch.expect("a JSON patch"));
         self.table.note_start(function, StartPhase::Requested, clock::now());
-        let answer = timeout(ANSWER_TIMEOUT, self.send(kind, scaling, &patch)).await;
+        let answer = timeout(RESPONSE_TIMEOUT, self.send(kind, scaling, &patch)).await;
         match answer {
             Ok(Ok(())) => {}
             Ok(Err(kube::Error::Api(status))) if is_outdated(status.code) => return Err(ScaleError::Outdated),
@@ -49,9 +49,9 @@ impl KubeCluster {
                         self.permissions.explain(&error);
                         error.to_string()
                     }
-                    _ => format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()),
+                    _ => format!("no response in {} s", RESPONSE_TIMEOUT.as_secs()),
                 };
-                self.announcer.not_scaled(about, *to, &error);
+                self.event_sender.not_scaled(about, *to, &error);
                 return Err(ScaleError::Refused(error));
             }
         }
@@ -64,7 +64,7 @@ impl KubeCluster {
         if let Some(report) = report {
             self.table.put(report);
         }
-        self.announcer.scaled(about, *from, *to, reason);
+        self.event_sender.scaled(about, *from, *to, reason);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! On which port a pod serves and how it is probed, from its containers. Pure.
+//! Derives the serving port and the readiness probe of a pod from its containers. Pure.
 
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Probe as ProbeObject};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -7,13 +7,12 @@ use slimfaas_model::problem::Problem;
 /// The port of pods that declare none.
 const PORT_ASSUMED: u16 = 8080;
 
-/// How a pod is reached and probed.
+/// The ports and the readiness probe of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Serving {
-    /// The ports that its containers declare, in their order; what `{pod_port_N}` counts.
-    /// Never empty: see [`Serving::assumed`].
+    /// The declared container ports in order, as indexed by `{pod_port_N}`. Never empty: see [`Serving::assumed`].
     pub(super) ports: Vec<u16>,
-    /// No port was declared: `ports` is a guess from this.
+    /// Source of the fallback in `ports`, if no port was declared.
     pub(super) assumed: Option<Assumed>,
     pub(super) readiness: ReadinessCheck,
     /// The port of its probe, if no container declares it: used when nothing listens on the declared port.
@@ -31,14 +30,14 @@ pub(super) enum Assumed {
 pub(super) enum ReadinessCheck {
     /// GET of this path.
     Http { path: String, port: u16 },
-    /// A connection: also for pods without any probe.
+    /// A TCP connection attempt; also used for pods without a probe.
     Tcp { port: u16 },
-    /// Only the kubelet can run it (a command, gRPC, TLS, headers, several successes in a row).
+    /// A probe that only the kubelet can run (exec, gRPC, TLS, headers, a success threshold above 1).
     Opaque,
 }
 
 impl Serving {
-    /// `None` without containers.
+    /// Reads the ports and probes of `containers`, or returns `None` if there are no containers.
     pub(super) fn of(containers: &[Container]) -> Option<Self> {
         let serving = container(containers)?;
         let mut ports: Vec<u16> = containers.iter().flat_map(declared_ports).collect();
@@ -57,18 +56,18 @@ impl Serving {
         Some(Self { ports, assumed, readiness, undeclared })
     }
 
-    /// What the owner of the workload should fix.
+    /// Returns the problem to report if no port is declared.
     pub(super) fn problem(&self) -> Option<Problem> {
         let source = match self.assumed? {
             Assumed::FromProbe => "the port of its probe",
-            Assumed::FromNothing => "the usual one",
+            Assumed::FromNothing => "the default",
         };
         let message = format!("no container of the pod declares a port; used instead: {}, {source}", self.ports[0]);
         Some(Problem::new("containerPort", message))
     }
 }
 
-/// Of several containers, the first that declares a port serves; without any, the first.
+/// Returns the serving container: the first that declares a port, or else the first.
 pub(super) fn container(containers: &[Container]) -> Option<&Container> {
     containers.iter().find(|container| declared_ports(container).next().is_some()).or_else(|| containers.first())
 }
@@ -147,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_that_can_be_asked_from_outside() {
+    fn only_plain_http_and_tcp_probes_run_in_the_gateway() {
         let check = |probe: Value, expected: ReadinessCheck| {
             let ports = json!([{"name": "web", "containerPort": 5000}]);
             let found = serving(json!([{"name": "main", "ports": ports, "readinessProbe": probe}]));
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_declared_port_the_probe_says_it() {
+    fn falls_back_to_the_probe_port() {
         let probed = serving(json!([{"name": "main", "livenessProbe": {"tcpSocket": {"port": 3306}}}]));
         assert_eq!((&probed.ports[..], probed.assumed), (&[3306][..], Some(Assumed::FromProbe)));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The watches of one namespace as a stream of changes: lists once, then follows, with bookmarks and back-off.
+//! The watches of one namespace as a stream of changes: lists once, then watches, with bookmarks and backoff.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -19,7 +19,7 @@ use super::autoscalers::AutoscalerFacts;
 use super::pod::PodFacts;
 use super::workload::Workload;
 
-/// Objects per answer of a first list: bounds the memory of a big namespace's start.
+/// Objects per page of a list; bounds memory use at startup in a large namespace.
 const PAGE_SIZE: u32 = 200;
 
 /// Seconds until the server ends a watch, which is then resumed. A connection that died silently is noticed after this
@@ -63,7 +63,7 @@ impl Kind {
 
 pub(super) type Changes = Pin<Box<dyn Stream<Item = Change> + Send>>;
 
-/// Every change of a namespace; never ends.
+/// Returns an endless stream of the changes in a namespace.
 pub(super) fn of_namespace(client: &Client, namespace: &str) -> Changes {
     let deployments = follow(
         watch(Api::<Deployment>::namespaced(client.clone(), namespace), config()),
@@ -96,8 +96,8 @@ pub(super) fn config() -> watcher::Config {
     watcher::Config::default().page_size(PAGE_SIZE).timeout(WATCH_SECONDS)
 }
 
-/// What a watch reports beside objects.
-pub(super) enum Followed {
+/// A watch event that carries no object.
+pub(super) enum WatchNotice {
     Gone(Uid),
     /// The list is complete.
     Listed,
@@ -114,18 +114,18 @@ fn follow<K>(
 where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
-    follow_any(events, read, move |followed| match followed {
-        Followed::Gone(uid) => gone(uid),
-        Followed::Listed => Change::Listed(kind),
-        Followed::Failed(error) => Change::Failed(kind, error),
+    into_changes(events, read, move |notice| match notice {
+        WatchNotice::Gone(uid) => gone(uid),
+        WatchNotice::Listed => Change::Listed(kind),
+        WatchNotice::Failed(error) => Change::Failed(kind, error),
     })
 }
 
-/// Turns one watch into changes of any kind. After a new list, what is not in it is gone.
-pub(super) fn follow_any<K, C>(
+/// Converts a watch to a stream of changes. Objects that are missing from a relist are reported as gone.
+pub(super) fn into_changes<K, C>(
     events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
     read: fn(K) -> Option<C>,
-    other: impl Fn(Followed) -> C + Send + 'static,
+    other: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> Pin<Box<dyn Stream<Item = C> + Send>>
 where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
@@ -133,7 +133,7 @@ where
 {
     let mut listing = Listing::default();
     let changes = events.default_backoff().flat_map(move |event| {
-        let gone = |uid| other(Followed::Gone(uid));
+        let gone = |uid| other(WatchNotice::Gone(uid));
         let changes: Vec<C> = match event {
             Ok(Event::Init) => {
                 listing.begin();
@@ -146,7 +146,7 @@ where
                         listing.has(uid);
                         vec![change]
                     }
-                    // It has become something that does not concern us.
+                    // The object is no longer relevant.
                     None => listing.lost(&uid).map(gone).into_iter().collect(),
                 }
             }
@@ -156,20 +156,20 @@ where
             }
             Ok(Event::InitDone) => {
                 let left = listing.end().into_iter().map(gone);
-                left.chain([other(Followed::Listed)]).collect()
+                left.chain([other(WatchNotice::Listed)]).collect()
             }
-            Err(error) => vec![other(Followed::Failed(error))],
+            Err(error) => vec![other(WatchNotice::Failed(error))],
         };
         stream::iter(changes)
     });
     changes.boxed()
 }
 
-/// Which objects there are, across lists.
+/// The UIDs of the existing objects, tracked across relists.
 #[derive(Default)]
 struct Listing {
     present: BTreeSet<Uid>,
-    /// Of the list that is under way: those that it has not shown yet.
+    /// UIDs not yet seen in the current relist.
     unseen: BTreeSet<Uid>,
 }
 
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_list_shows_what_has_gone_in_between() {
+    fn relist_detects_deleted_objects() {
         let uid = |text: &str| Uid::from(text);
         let mut listing = Listing::default();
         listing.begin();

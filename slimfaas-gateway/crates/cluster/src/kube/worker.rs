@@ -16,12 +16,12 @@ use slimfaas_runtime::workers;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::index::identities::Own;
-use super::index::{Affected, ProbeTarget};
-use super::lease::{self, Candidate};
+use super::index::Affected;
+use super::index::identities::Installation;
+use super::lease::{self, LeaseCandidate};
 use super::peer_key;
 use super::pod::{PodOwner, Stage};
-use super::proof::{self, ReadinessProbe};
+use super::readiness::{self, ProbeResult, ProbeTarget};
 use super::watches::{self, Change, Kind};
 use super::{KubeCluster, Uid};
 
@@ -36,33 +36,33 @@ const LEASE: &str = "slimfaas";
 const AGENT: &str = "slimfaas-agent";
 
 /// State of the running worker.
-struct Worker {
+struct KubeWorker {
     cluster: Arc<KubeCluster>,
     /// Lists that are not complete yet: until then a function would be shown without its pods.
     awaited: BTreeSet<(usize, Kind)>,
-    /// Taken when everything has been listed.
+    /// Keeps the gateway unready until all initial lists are complete.
     blocker: Option<ReadinessBlocker>,
-    /// Changed while lists were awaited.
+    /// Functions whose changes are not in the table yet.
     unpublished: BTreeSet<FunctionId>,
-    /// Follow the cluster for as long as the worker does.
-    followers: JoinSet<()>,
+    /// Background tasks that run for as long as the worker does.
+    tasks: JoinSet<()>,
     probes: JoinSet<()>,
-    proofs: mpsc::UnboundedSender<(Uid, ReadinessProbe)>,
-    proving: BTreeMap<FunctionId, BTreeMap<Uid, Proving>>,
-    /// Problems that have had their Event.
+    probe_results: mpsc::UnboundedSender<(Uid, ProbeResult)>,
+    probing: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
+    /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
     /// The gateway's own workload when identities were last published.
     identified_as: Option<PodOwner>,
     end: drain::Watch,
 }
 
-struct Proving {
+struct RunningProbe {
     instance: i32,
     task: AbortHandle,
 }
 
 impl KubeCluster {
-    /// Follows the cluster until `end`. `listed` is dropped once everything has been listed. To be called once.
+    /// Watches the cluster until `end`, and drops `listed` once the initial lists are complete. Call it only once.
     pub async fn run(self: Arc<Self>, listed: ReadinessBlocker, end: drain::Watch) {
         let namespaces: Vec<&str> = self.namespaces().collect();
         let numbered = |(number, namespace): (usize, &&str)| {
@@ -71,42 +71,42 @@ impl KubeCluster {
         let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
         let mut changes = changes.ready_chunks(BATCH);
         // Bounded by two for each pod.
-        let (proofs, mut proved) = mpsc::unbounded_channel();
+        let (probe_results, mut results) = mpsc::unbounded_channel();
         let kinds = |number| Kind::ALL.map(|kind| (number, kind));
-        let mut worker = Worker {
+        let mut worker = KubeWorker {
             cluster: Arc::clone(&self),
             awaited: (0..namespaces.len()).flat_map(kinds).collect(),
             blocker: Some(listed),
             unpublished: BTreeSet::new(),
-            followers: JoinSet::new(),
+            tasks: JoinSet::new(),
             probes: JoinSet::new(),
-            proofs,
-            proving: BTreeMap::new(),
+            probe_results,
+            probing: BTreeMap::new(),
             announced: BTreeMap::new(),
             identified_as: None,
             end: end.clone(),
         };
-        worker.followers.spawn(Arc::clone(&self).follow_jobs(end.clone()));
+        worker.tasks.spawn(Arc::clone(&self).watch_jobs(end.clone()));
         if self.options.shares_key {
             let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
             let keys = self.peer_keys.clone();
-            worker.followers.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
+            worker.tasks.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
         }
         let (mut end, mut leads) = (end, self.leads());
         loop {
             tokio::select! {
                 biased; // probes before watches: requests wait for them
                 () = end.signaled() => break,
-                Some((uid, proof)) = proved.recv() => worker.proved(&uid, proof),
+                Some((uid, result)) = results.recv() => worker.apply_probe(&uid, result),
                 Some(changes) = changes.next() => worker.apply(changes),
                 Ok(()) = leads.changed() => worker.leadership_changed(),
-                Some(ended) = worker.followers.join_next() => drop(workers::unless_panicked(ended)),
+                Some(ended) = worker.tasks.join_next() => drop(workers::unless_panicked(ended)),
                 Some(_ended) = worker.probes.join_next(), if !worker.probes.is_empty() => {}
             }
         }
         worker.probes.shutdown().await;
         // The task that holds the Lease releases it and ends by itself.
-        while worker.followers.join_next().await.is_some() {}
+        while worker.tasks.join_next().await.is_some() {}
     }
 
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
@@ -115,7 +115,7 @@ impl KubeCluster {
     }
 }
 
-impl Worker {
+impl KubeWorker {
     fn apply(&mut self, changes: Vec<(usize, Change)>) {
         let mut dependency = false;
         let mut pods_changed = false;
@@ -133,7 +133,7 @@ impl Worker {
                         );
                     }
                     if kind == Kind::Autoscalers {
-                        // Functions are served without this right too.
+                        // Functions are served even without permission to list autoscalers.
                         self.awaited.remove(&(number, kind));
                     }
                     Affected::default()
@@ -157,7 +157,7 @@ impl Worker {
         let functions = std::mem::take(&mut self.unpublished);
         self.publish(&functions);
         if pods_changed || self.blocker.is_some() {
-            self.follow_peers();
+            self.publish_peers();
             self.cluster.jobs.pod_changed();
         }
         if pods_changed || dependency || self.blocker.is_some() {
@@ -188,8 +188,8 @@ impl Worker {
         }
     }
 
-    fn proved(&mut self, uid: &Uid, proof: ReadinessProbe) {
-        let affected = self.cluster.index().put_proof(uid, proof);
+    fn apply_probe(&mut self, uid: &Uid, result: ProbeResult) {
+        let affected = self.cluster.index().put_probe_result(uid, result);
         if self.awaited.is_empty() {
             self.publish(&affected.function.into_iter().collect());
         }
@@ -201,7 +201,8 @@ impl Worker {
             return;
         }
         let now = clock::now();
-        let (mut reports, mut removed, mut reached, mut to_prove) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (mut reports, mut removed, mut reached, mut probe_targets) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         {
             let index = self.cluster.index();
             for id in functions {
@@ -210,7 +211,7 @@ impl Worker {
                     None => removed.push(id.clone()),
                 }
                 reached.extend(index.phase_reached(id).map(|phase| (id, phase)));
-                to_prove.push((id, index.to_prove(id)));
+                probe_targets.push((id, index.probe_targets(id)));
             }
         }
         // Before the table, which notifies its readers.
@@ -218,34 +219,34 @@ impl Worker {
             self.cluster.table.note_start(id, phase, now);
         }
         self.cluster.table.update(reports, &removed);
-        for (id, wanted) in to_prove {
-            self.prove(id, wanted);
+        for (id, wanted) in probe_targets {
+            self.reconcile_probes(id, wanted);
         }
         if *self.cluster.leads.borrow() {
             functions.iter().for_each(|id| self.announce_problems(id));
         }
     }
 
-    /// Starts the probes that are wanted, ends those that are not.
-    fn prove(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
-        let mut former = self.proving.remove(function).unwrap_or_default();
-        let mut proving = BTreeMap::new();
+    /// Starts the probes of `wanted` and cancels the function's other probes.
+    fn reconcile_probes(&mut self, function: &FunctionId, wanted: Vec<ProbeTarget>) {
+        let mut former = self.probing.remove(function).unwrap_or_default();
+        let mut probing = BTreeMap::new();
         for pod in wanted {
             let (uid, instance) = (Uid::clone(&pod.uid), pod.instance);
             let same = former.remove(&uid).filter(|former| former.instance == instance);
             let entry = same.unwrap_or_else(|| {
-                let (proofs, about) = (self.proofs.clone(), Uid::clone(&uid));
-                let found = move |proof| {
+                let (probe_results, about) = (self.probe_results.clone(), Uid::clone(&uid));
+                let found = move |result| {
                     // An error means that the worker has ended.
-                    let _sent = proofs.send((Uid::clone(&about), proof)).is_ok();
+                    let _sent = probe_results.send((Uid::clone(&about), result)).is_ok();
                 };
-                Proving { instance, task: self.probes.spawn(proof::prove(pod, found)) }
+                RunningProbe { instance, task: self.probes.spawn(readiness::probe_pod(pod, found)) }
             });
-            proving.insert(uid, entry);
+            probing.insert(uid, entry);
         }
         former.values().for_each(|former| former.task.abort());
-        if !proving.is_empty() {
-            self.proving.insert(function.clone(), proving);
+        if !probing.is_empty() {
+            self.probing.insert(function.clone(), probing);
         }
     }
 
@@ -265,17 +266,17 @@ impl Worker {
             let former = self.announced.insert(Uid::clone(&workload.uid), problems.clone()).unwrap_or_default();
             for problem in problems.iter().filter(|problem| !former.contains(problem)) {
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
-                self.cluster.announcer.problem(workload.reference(), problem);
+                self.cluster.event_sender.problem(workload.reference(), problem);
             }
         }
     }
 
     /// Publishes the peers: the other pods of the workload that runs this gateway.
-    fn follow_peers(&self) {
+    fn publish_peers(&self) {
         let (options, index) = (&self.cluster.options, self.cluster.index());
         let mut own = self.cluster.own_workload();
         if own.is_none() {
-            // Only until it is found, since it takes a look at every pod.
+            // Cached, since the lookup scans all pods.
             *own = index.owner_of_pod(&options.namespace, &options.pod_name).cloned();
         }
         let Some(workload) = own.clone() else { return };
@@ -301,7 +302,7 @@ impl Worker {
         });
     }
 
-    /// Publishes which gateway nodes should exist: only a scale-down of the gateway's own workload removes one.
+    /// Publishes which gateways should exist: only a scale-down of the gateway's own workload removes one.
     fn publish_desired(&self) {
         let Some(workload) = self.cluster.own_workload().clone() else { return };
         let desired = self.cluster.index().desired_pods(&workload);
@@ -322,7 +323,7 @@ impl Worker {
             if !index.take_identities_changed() && own == self.identified_as {
                 return;
             }
-            index.identified(&Own {
+            index.identified(&Installation {
                 workload: own.as_ref(),
                 namespace: &options.namespace,
                 peer_port: options.peer_port,
@@ -351,7 +352,7 @@ impl Worker {
         let cluster = &self.cluster;
         let options = &cluster.options;
         let lease = cluster.own_workload().as_ref().map_or(LEASE.to_owned(), |own| own.name.to_string());
-        let candidate = Candidate {
+        let candidate = LeaseCandidate {
             namespace: options.namespace.clone(),
             lease,
             name: options.pod_name.clone(),
@@ -359,12 +360,12 @@ impl Worker {
         };
         let leads = cluster.leads.clone();
         let permissions = cluster.permissions.clone();
-        self.followers.spawn(lease::run(cluster.client.clone(), candidate, permissions, leads, self.end.clone()));
-        let announcements = cluster.announcements.lock().take();
-        if let Some(announcements) = announcements {
+        self.tasks.spawn(lease::run(cluster.client.clone(), candidate, permissions, leads, self.end.clone()));
+        let event_queue = cluster.event_queue.lock().take();
+        if let Some(event_queue) = event_queue {
             let instance = options.pod_name.clone();
             let permissions = cluster.permissions.clone();
-            self.followers.spawn(announcements.run(cluster.client.clone(), instance, permissions, self.end.clone()));
+            self.tasks.spawn(event_queue.run(cluster.client.clone(), instance, permissions, self.end.clone()));
         }
     }
 }

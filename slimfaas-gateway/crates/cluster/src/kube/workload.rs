@@ -19,13 +19,13 @@ pub(super) struct Workload {
     pub(super) uid: Uid,
     pub(super) id: FunctionId,
     pub(super) kind: WorkloadKind,
-    /// Seconds since 1970: of two workloads with one name, the older is the function.
+    /// Creation time in Unix seconds. If two workloads share a name, the older one is the function.
     pub(super) created: i64,
     pub(super) replicas_requested: u32,
     pub(super) replicas_ready: u32,
-    /// Of a StatefulSet's first pod.
+    /// Ordinal of a StatefulSet's first pod.
     first_ordinal: u32,
-    /// Only of functions: their `SlimFaas/…` annotations and how their pods are reached.
+    /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a function.
     pub(super) function: Option<FunctionParts>,
 }
 
@@ -33,12 +33,12 @@ pub(super) struct Workload {
 pub(super) struct FunctionParts {
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) serving: Option<Serving>,
-    /// Of the container that serves.
+    /// Image of the serving container.
     pub(super) image: Option<Arc<str>>,
 }
 
 impl Workload {
-    /// `None` when it is being deleted, or lacks a field that every stored object has.
+    /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
     pub(super) fn of_deployment(object: Deployment) -> Option<Self> {
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
@@ -89,12 +89,12 @@ impl Workload {
         PodOwner { namespace, kind: self.kind.as_str().into(), name }
     }
 
-    /// Of two workloads with the same name, the lower one is the function.
+    /// Returns the sort key among workloads with the same name; the lowest one is the function.
     pub(super) fn precedence(&self) -> (i64, bool, &str) {
         (self.created, self.kind == WorkloadKind::StatefulSet, &self.uid)
     }
 
-    /// The object that Events about it refer to.
+    /// Returns the object reference for Events about this workload.
     pub(super) fn reference(&self) -> ObjectReference {
         ObjectReference {
             api_version: Some("apps/v1".to_owned()),
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(function.annotations.get("SlimFaas/ReplicasMin").map(String::as_str), Some("1"));
         assert_eq!(function.serving.map(|serving| serving.ports), Some(vec![5000]));
 
-        // Annotations of the workload itself are ignored (reference §2.1).
+        // Annotations of the workload itself are ignored, as in SlimFaas (.NET).
         object["metadata"]["annotations"] = json!({"SlimFaas/Function": "true"});
         object["spec"]["template"]["metadata"] = json!({});
         object["spec"]["replicas"] = json!(0);

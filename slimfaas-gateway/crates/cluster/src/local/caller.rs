@@ -46,7 +46,7 @@ impl Drop for Registration {
 impl CallerIndex for LocalCallers {
     fn identify(&self, peer: SocketAddr, local: SocketAddr) -> Pin<Box<dyn Future<Output = Caller> + Send + '_>> {
         Box::pin(async move {
-            // Remote callers are no processes of this machine.
+            // A remote caller cannot be a process of this machine.
             if !peer.ip().to_canonical().is_loopback() && peer.ip() != local.ip() {
                 return Caller::Outside;
             }
@@ -57,7 +57,7 @@ impl CallerIndex for LocalCallers {
     }
 }
 
-/// The kernel lists sockets in several reads, and may skip one when others open or close in between.
+/// Attempts to find a socket. The kernel lists sockets in several reads, and may skip one when others open or close.
 const SOCKET_TABLE_READS: usize = 3;
 
 fn owner(peer: SocketAddr, local: SocketAddr, groups: &BTreeMap<i32, Caller>) -> Option<Caller> {

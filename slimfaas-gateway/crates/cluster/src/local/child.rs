@@ -1,26 +1,26 @@
-//! `slimfaas local-child`: executes the program of a replica so that it dies with the gateway.
+//! `slimfaas local-child`: executes the command of a replica so that its process dies with the gateway.
 //!
 //! Linux can kill a process when its parent ends, but only the process itself can request that. So the gateway starts
-//! itself with this subcommand, which sends the request and then executes the program.
+//! itself with this subcommand, which sets the parent-death signal and then executes the command.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// `slimfaas local-child <pid of the gateway> <program> [arguments…]`.
+/// Name of the subcommand: `slimfaas local-child <pid of the gateway> <binary> [arguments…]`.
 pub const SUBCOMMAND: &str = "local-child";
 
 /// Executes `command`; returns only on failure. `parent` is the pid of the gateway.
 pub fn become_command(parent: u32, command: &[OsString]) -> io::Error {
-    let Some((program, arguments)) = command.split_first() else {
-        return io::Error::new(io::ErrorKind::InvalidInput, "no program given");
+    let Some((binary, arguments)) = command.split_first() else {
+        return io::Error::new(io::ErrorKind::InvalidInput, "no command given");
     };
     if let Err(error) = die_with(parent) {
         return error;
     }
-    let error = Command::new(program).args(arguments).exec();
-    io::Error::new(error.kind(), format!("{}: {error}", program.display()))
+    let error = Command::new(binary).args(arguments).exec();
+    io::Error::new(error.kind(), format!("{}: {error}", binary.display()))
 }
 
 #[cfg(target_os = "linux")]

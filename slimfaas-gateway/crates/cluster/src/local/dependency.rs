@@ -16,11 +16,10 @@ use tokio::time::sleep;
 use super::expand::Placeholders;
 use super::manifest::{ProcessEntry, ProcessPort, ProcessRestart};
 use super::output::OutputSource;
-use super::process::restart_backoff;
-use super::replica::SHUTDOWN_TIMEOUT;
+use super::process::{SHUTDOWN_TIMEOUT, restart_backoff};
 use super::supervisor::LocalCluster;
 
-/// A day: a database may restore itself for a long time and is not restarted meanwhile.
+/// Startup timeout of a dependency. A database may take long to recover, and is not restarted meanwhile.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 enum DependencyEnd {

@@ -11,7 +11,7 @@ use slimfaas_model::problem::Problem;
 
 /// Bounds the recursion over the tree; far deeper than the schema.
 const DEPTH_MAX: usize = 32;
-/// Nodes per file, with aliases expanded: enough for thousands of functions, and a limit for alias bombs.
+/// Maximum nodes per file, with aliases expanded: enough for thousands of functions, and a limit for alias bombs.
 const NODES_MAX: usize = 50_000;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -33,14 +33,14 @@ pub(super) enum YamlValue {
     Text(Text),
     List(Vec<YamlNode>),
     Map(BTreeMap<String, YamlNode>),
-    /// Invalid and already reported; readers silently use the default.
+    /// An invalid value that was already reported; readers silently use the default.
     Bad,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Text {
     pub(super) value: String,
-    /// Before the expansion of `${VAR}`. Only this text may appear in messages.
+    /// The text before the expansion of `${VAR}`. Only this form may appear in messages.
     pub(super) written: String,
 }
 
@@ -51,14 +51,14 @@ impl YamlNode {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct NotADocument {
-    /// From 1; 0 if unknown.
+pub(super) struct YamlError {
+    /// Line number, starting at 1; 0 if unknown.
     pub(super) line: usize,
     pub(super) message: String,
 }
 
 /// Parses the only document of `source`; an empty file is an empty map.
-pub(super) fn parse(source: &str, file: usize) -> Result<YamlNode, NotADocument> {
+pub(super) fn parse(source: &str, file: usize) -> Result<YamlNode, YamlError> {
     let events = Parser::new_from_str(source);
     let mut builder = Builder { events, file, anchors: BTreeMap::new(), nodes: 0, documents: 0 };
     let root = builder.next_node(0)?;
@@ -67,12 +67,12 @@ pub(super) fn parse(source: &str, file: usize) -> Result<YamlNode, NotADocument>
     Ok(root.unwrap_or_else(|| YamlNode::empty_map(SourcePosition { file, line: 1 })))
 }
 
-fn syntax(error: &ScanError) -> NotADocument {
-    NotADocument { line: error.marker().line(), message: format!("not valid YAML: {}", error.info()) }
+fn syntax(error: &ScanError) -> YamlError {
+    YamlError { line: error.marker().line(), message: format!("not valid YAML: {}", error.info()) }
 }
 
-fn refuse<T>(line: usize, message: impl Into<String>) -> Result<T, NotADocument> {
-    Err(NotADocument { line, message: message.into() })
+fn refuse<T>(line: usize, message: impl Into<String>) -> Result<T, YamlError> {
+    Err(YamlError { line, message: message.into() })
 }
 
 /// Builds nodes from the parser's events, by recursion of limited depth.
@@ -85,8 +85,8 @@ struct Builder<I> {
 }
 
 impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
-    /// `None` at the end of a collection or of the file.
-    fn next_node(&mut self, depth: usize) -> Result<Option<YamlNode>, NotADocument> {
+    /// Parses the next node, or returns `None` at the end of a collection or of the file.
+    fn next_node(&mut self, depth: usize) -> Result<Option<YamlNode>, YamlError> {
         while let Some(event) = self.events.next() {
             let (event, span) = event.map_err(|error| syntax(&error))?;
             let line = span.start.line();
@@ -137,7 +137,7 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
         Ok(None)
     }
 
-    fn entries(&mut self, depth: usize) -> Result<BTreeMap<String, YamlNode>, NotADocument> {
+    fn entries(&mut self, depth: usize) -> Result<BTreeMap<String, YamlNode>, YamlError> {
         let mut entries = BTreeMap::new();
         while let Some(YamlNode { at, value: key }) = self.next_node(depth)? {
             let YamlValue::Text(Text { value: key, .. }) = key else {
@@ -174,17 +174,17 @@ impl ManifestReport {
         Self { files, problems: RefCell::default(), warnings: RefCell::default() }
     }
 
-    /// The manifest cannot run like this.
+    /// Records a problem that prevents the manifest from running.
     pub(super) fn problem(&self, at: SourcePosition, path: &str, message: impl Into<String>) {
         self.problem_of(Problem::new(self.key(at, path), message));
     }
 
-    /// A problem outside of the manifest.
+    /// Records a problem that has no position in the manifest.
     pub(super) fn problem_of(&self, problem: Problem) {
         self.problems.borrow_mut().push(problem);
     }
 
-    /// The manifest can run, but may not behave as expected.
+    /// Records a warning: the manifest can run, but may not behave as expected.
     pub(super) fn warning(&self, at: SourcePosition, path: &str, message: impl Into<String>) {
         self.warnings.borrow_mut().push(Problem::new(self.key(at, path), message));
     }
@@ -195,7 +195,7 @@ impl ManifestReport {
         format!("{file}:{}{space}{path}", at.line)
     }
 
-    /// The problems, or else `value` with the warnings.
+    /// Returns the problems, or else `value` with the warnings.
     pub(super) fn finish<T>(self, value: T) -> Result<(T, Vec<Problem>), Vec<Problem>> {
         let problems = self.problems.into_inner();
         if problems.is_empty() { Ok((value, self.warnings.into_inner())) } else { Err(problems) }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::problem::Problem;
 
-/// Messages omit the text of invalid lines, which may be a secret.
+/// Returns the variables and problems of a file. Messages omit the text of invalid lines, which may be a secret.
 pub(super) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<Problem>) {
     let mut variables = BTreeMap::new();
     let mut problems = Vec::new();
@@ -54,7 +54,7 @@ fn unquote(value: &str) -> Option<String> {
     None
 }
 
-/// Whether shells accept the name for a variable.
+/// Returns whether shells accept the name for a variable.
 pub(super) fn is_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')

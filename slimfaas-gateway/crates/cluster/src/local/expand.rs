@@ -68,7 +68,7 @@ fn expand(text: &str, layers: &[&BTreeMap<String, String>]) -> Result<String, St
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Placeholders {
-    /// Without a port, `{port}` is not replaced.
+    /// Value of `{port}`; with `None` the placeholder is not replaced.
     pub(super) port: Option<u16>,
     pub(super) replica: u32,
 }

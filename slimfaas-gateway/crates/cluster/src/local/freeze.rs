@@ -12,15 +12,14 @@ use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::net::connections;
 use tokio::time::{sleep, timeout};
 
-use super::replica::Replica;
-use super::supervisor::LocalCluster;
+use super::supervisor::{LocalCluster, Replica};
 
-/// How long no client may be connected before the process is stopped.
-const QUIET: Duration = Duration::from_secs(1);
-/// Between two looks for connections that come past the gateway to a stopped process.
-const LOOK: Duration = Duration::from_millis(100);
+/// Time without client connections before the process is stopped.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// Poll interval for connections to a stopped process that bypass the gateway.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs `watch`, which probes the process, whenever that runs.
+/// Freezes the process while it is unused. The health probe `watch` runs only while the process is thawed.
 pub(super) async fn while_unused<W: Future<Output = Infallible>>(
     cluster: &LocalCluster,
     replica: &Replica,
@@ -71,11 +70,11 @@ async fn unused(cluster: &LocalCluster, replica: &Replica, port: u16) -> io::Res
             return Ok(());
         }
         quiet = is_unused;
-        sleep(QUIET).await;
+        sleep(QUIET_PERIOD).await;
     }
 }
 
-/// Resolves once the function is needed, or somebody connects.
+/// Resolves once the function is needed or a client connects.
 async fn used(cluster: &LocalCluster, replica: &Replica, port: u16) {
     let mut counted = None;
     while let Some(function) = cluster.table().view().function(&replica.function).cloned() {
@@ -84,17 +83,17 @@ async fn used(cluster: &LocalCluster, replica: &Replica, port: u16) {
         if function.live.freezing.may_freeze() == MayFreeze::No || is_connected(port, &mut counted) {
             return;
         }
-        let _looks_again = timeout(LOOK, changed).await;
+        let _timed_out = timeout(POLL_INTERVAL, changed).await;
         report(cluster, replica, FreezeState::Frozen);
     }
 }
 
-/// `counted`: the machine's number of sockets when the connections were last counted, which takes milliseconds. While that
-/// is the same, once a second is enough.
+/// Returns whether a client is connected to `port`. Counting takes milliseconds, so it happens only once per second
+/// while the machine's number of sockets, cached in `counted`, is unchanged.
 fn is_connected(port: u16, counted: &mut Option<(u64, Instant)>) -> bool {
     let now = clock::now();
     let sockets = connections::sockets_of(Path::new("/proc"), std::process::id()).unwrap_or(0);
-    if counted.is_some_and(|(known, at)| known == sockets && now < at + QUIET) {
+    if counted.is_some_and(|(known, at)| known == sockets && now < at + QUIET_PERIOD) {
         return false;
     }
     *counted = Some((sockets, now));

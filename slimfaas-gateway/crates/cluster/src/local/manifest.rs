@@ -19,111 +19,123 @@ use super::expand::expand_all;
 use super::reading::Cursor;
 use super::schema::{ROOT, conform, merge};
 
+/// File name of the manifest if the command line names none.
 pub const DEFAULT_FILE: &str = "slimfaas.local.yaml";
 
-/// Contains the path of the running binary, which includes the example function.
-const OWN_PROGRAM: &str = "SLIMFAAS_EXE";
+/// Variable with the path of the running binary, which includes the example function.
+const EXE_VARIABLE: &str = "SLIMFAAS_EXE";
 
-/// Far above any manifest; protects against a wrong `-f`.
+/// Maximum size of a file, in bytes; protects against a wrong `-f`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// A valid manifest, as run by `slimfaas local up`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
+    /// Name of the local cluster, which is also the default name of its state directory.
     pub name: String,
-    /// Gateway nodes, all in this process.
+    /// Number of gateways, which all run in this process.
     pub nodes: u16,
-    /// The port of the first node, independent of the number of nodes.
+    /// HTTP entry point, served by the first gateway.
     pub entrypoint_port: u16,
-    /// The first node's own HTTP port; the other nodes use the next ones.
+    /// HTTP port of the first gateway; the others use the following ports.
     pub node_http_port: u16,
-    /// The first node's peer port, if there are several nodes.
+    /// Peer port of the first gateway, if there are several.
     pub raft_port: u16,
-    /// A log filter.
+    /// Log filter derived from `cluster.nodeLogLevel`.
     pub log_level: Option<&'static str>,
     /// Host names of the gateway, besides those that always refer to this machine.
     pub allowed_hosts: Vec<String>,
-    /// The origins whose pages may call; `None`: not specified.
+    /// Origins that CORS allows; `None` if the manifest does not specify them.
     pub allowed_origins: Option<CorsOrigins>,
-    pub process_ports: RangeInclusive<u16>,
+    /// Pool of ports for replicas and dependencies.
+    pub(super) process_ports: RangeInclusive<u16>,
+    /// Location and lifetime of the state directory.
     pub state: StateOptions,
+    /// Functions by name.
     pub functions: BTreeMap<String, FunctionEntry>,
+    /// Unscaled dependencies by name.
     pub processes: BTreeMap<String, ProcessEntry>,
-    pub jobs: BTreeMap<String, JobEntry>,
+    /// Jobs by name.
+    pub(super) jobs: BTreeMap<String, JobEntry>,
 }
 
+/// The `state` section of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateOptions {
-    /// Kept between two runs of `up`.
-    pub persistent: bool,
+    /// The directory is kept between runs of `up`.
+    pub(super) persistent: bool,
+    /// Path of the state directory, resolved against the first manifest file.
     pub directory: PathBuf,
 }
 
+/// An entry of the `functions` section.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FunctionEntry {
-    pub runs: FunctionRuntime,
+    pub(super) runs: FunctionRuntime,
+    /// Settings parsed from the function's annotations.
     pub spec: Arc<FunctionSpec>,
-    /// Of the annotations; they do not prevent the function from running.
-    pub problems: Arc<[Problem]>,
-    pub health: Health,
-    pub shutdown: Option<Shutdown>,
+    /// Problems with the annotations, which do not prevent the function from running.
+    pub(super) problems: Arc<[Problem]>,
+    pub(super) health: Health,
+    pub(super) shutdown: Option<Shutdown>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum FunctionRuntime {
+pub(super) enum FunctionRuntime {
     Processes(Launch),
     /// `debugUrl`: the only replica runs elsewhere, for example in an IDE.
     External(Address),
 }
 
-/// How to start a process. Placeholders are not filled in.
+/// The command, directory and environment of a process. Placeholders are not filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Launch {
-    /// The program and its arguments; never empty.
-    pub command: Vec<String>,
-    pub directory: PathBuf,
-    pub environment: BTreeMap<String, String>,
+pub(super) struct Launch {
+    /// The binary and its arguments; never empty.
+    pub(super) command: Vec<String>,
+    pub(super) directory: PathBuf,
+    pub(super) environment: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
-    pub path: String,
-    pub period: Duration,
-    pub timeout: Duration,
-    /// From the start of a process to its first successful probe.
-    pub startup_timeout: Duration,
+pub(super) struct Health {
+    pub(super) path: String,
+    pub(super) period: Duration,
+    pub(super) timeout: Duration,
+    /// Maximum time from the start of a process to its first successful probe.
+    pub(super) startup_timeout: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shutdown {
-    pub path: String,
-    pub timeout: Duration,
+pub(super) struct Shutdown {
+    pub(super) path: String,
+    pub(super) timeout: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct JobEntry {
-    pub launch: Launch,
-    pub spec: Arc<JobSpec>,
-    /// Of the annotations; they do not prevent the job from running.
-    pub problems: Arc<[Problem]>,
+pub(super) struct JobEntry {
+    pub(super) launch: Launch,
+    pub(super) spec: Arc<JobSpec>,
+    /// Problems with the annotations, which do not prevent the job from running.
+    pub(super) problems: Arc<[Problem]>,
 }
 
+/// An entry of the `processes` section: a dependency that is not scaled, such as a database.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProcessEntry {
-    pub launch: Launch,
-    pub port: ProcessPort,
-    pub restart: ProcessRestart,
+    pub(super) launch: Launch,
+    pub(super) port: ProcessPort,
+    pub(super) restart: ProcessRestart,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessPort {
+pub(super) enum ProcessPort {
     Absent,
     Fixed(u16),
     Auto,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessRestart {
+pub(super) enum ProcessRestart {
     Always,
     OnFailure,
     Never,
@@ -133,7 +145,10 @@ const PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 
 /// Merges `files` in order. `env` is the process environment, and later `env_files` override earlier ones.
 ///
-/// Returns the manifest with its warnings, or all problems.
+/// Returns the manifest with its warnings.
+///
+/// # Errors
+/// Returns all problems at once: unreadable files, invalid YAML, unset variables and invalid values.
 pub fn load(
     files: &[PathBuf],
     env_files: &[PathBuf],
@@ -158,8 +173,8 @@ pub fn load(
 }
 
 fn own_variables() -> BTreeMap<String, String> {
-    let program = std::env::current_exe().ok();
-    program.iter().map(|path| (OWN_PROGRAM.to_owned(), path.display().to_string())).collect()
+    let binary = std::env::current_exe().ok();
+    binary.iter().map(|path| (EXE_VARIABLE.to_owned(), path.display().to_string())).collect()
 }
 
 fn read_document(file: &Path, index: usize, report: &ManifestReport) -> Option<YamlNode> {
@@ -236,7 +251,7 @@ fn read_name(cursor: &Cursor<'_>) -> String {
     name
 }
 
-/// Translates the level names of the original SlimFaas to filters.
+/// Translates the log level names of SlimFaas (.NET) to filters.
 fn read_log_level(cursor: &Cursor<'_>) -> Option<&'static str> {
     cursor.choice(&[
         ("Trace", "trace"),
@@ -376,7 +391,7 @@ fn read_debug_url(cursor: &Cursor<'_>, url: &str) -> Address {
     })
 }
 
-/// Up to a day.
+/// Allowed range of durations, in seconds: up to a day.
 const SECONDS: RangeInclusive<u64> = 1..=86_400;
 
 fn read_seconds(cursor: &Cursor<'_>, default: u64) -> Duration {

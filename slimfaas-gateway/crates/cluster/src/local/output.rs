@@ -17,14 +17,15 @@ use slimfaas_table::cluster::logs::LogStream;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::watch;
 
-/// Queued lines: in practice a few hundred kilobytes at most.
+/// Maximum number of queued lines; in practice a few hundred kilobytes.
 const LINES_MAX: usize = 4096;
-/// Longer lines are split.
+/// Line length in bytes at which a line is split.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 
 /// Compose's colours, then their bright forms.
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 
+/// The shared destination for the output of all child processes.
 #[derive(Clone)]
 pub struct Output {
     lines: SyncSender<Vec<u8>>,
@@ -100,7 +101,7 @@ impl OutputSource {
     }
 
     /// Shows the lines of a pipe until it ends, and copies the data to `kept`.
-    pub(super) async fn pump(self, mut pipe: impl AsyncRead + Unpin, kept: Option<Arc<KeptOutput>>) {
+    pub(super) async fn pump(self, mut pipe: impl AsyncRead + Unpin, kept: Option<Arc<OutputTail>>) {
         let mut line: Vec<u8> = Vec::new();
         let mut chunk = vec![0; LINE_BYTES_MAX];
         while let Ok(read @ 1..) = pipe.read(&mut chunk).await {
@@ -126,7 +127,7 @@ impl OutputSource {
 }
 
 /// The last output of a job run, for readers.
-pub(super) struct KeptOutput {
+pub(super) struct OutputTail {
     max: usize,
     written: Mutex<OutputBuffer>,
     /// Notifies of changes of `written`.
@@ -141,7 +142,7 @@ struct OutputBuffer {
     is_closed: bool,
 }
 
-impl KeptOutput {
+impl OutputTail {
     pub(super) fn new(max: usize) -> Self {
         Self { max, written: Mutex::default(), changes: watch::Sender::new(()) }
     }
@@ -164,7 +165,7 @@ impl KeptOutput {
         self.changes.send_replace(());
     }
 
-    /// The output from byte `from` on.
+    /// Streams the output from byte offset `from`.
     pub(super) fn stream(self: Arc<Self>, from: u64, follow: bool) -> LogStream {
         Box::pin(stream::unfold((self, from), move |(output, from)| async move {
             let (chunk, next) = output.after(from, follow).await?;
@@ -172,10 +173,10 @@ impl KeptOutput {
         }))
     }
 
-    /// The position of the last `lines` lines.
+    /// Returns the byte offset of the last `lines` lines.
     pub(super) fn last_lines(&self, lines: u32) -> u64 {
         let written = self.written.lock();
-        // The end of the last line begins no other one.
+        // A trailing newline does not start another line.
         let ends = written.bytes.iter().enumerate().rev().skip(1).filter(|(_, byte)| **byte == b'\n');
         let last = match usize::try_from(lines).unwrap_or(usize::MAX).checked_sub(1) {
             Some(skipped) => ends.map(|(position, _)| position + 1).nth(skipped).unwrap_or(0),
@@ -250,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_and_follows_the_last_output() {
-        let kept = KeptOutput::new(4);
+        let kept = OutputTail::new(4);
         assert_eq!(kept.after(0, false).await, None);
         kept.push(b"abc");
         assert_eq!(kept.after(0, false).await, Some((Bytes::from_static(b"abc"), 3)));
@@ -265,7 +266,7 @@ mod tests {
 
     #[test]
     fn finds_the_last_lines() {
-        let kept = KeptOutput::new(8);
+        let kept = OutputTail::new(8);
         assert_eq!(kept.last_lines(3), 0);
         kept.push(b"1\n2\n3\n4\n5");
         for (lines, expected) in [(0, 9), (1, 8), (2, 6), (3, 4), (9, 1)] {
@@ -278,8 +279,8 @@ mod tests {
     #[test]
     fn blocked_terminal_blocks_no_process() {
         /// Blocks until the test releases it.
-        struct Blocked(Receiver<()>, std::sync::mpsc::Sender<Vec<u8>>);
-        impl Write for Blocked {
+        struct BlockedWriter(Receiver<()>, std::sync::mpsc::Sender<Vec<u8>>);
+        impl Write for BlockedWriter {
             fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
                 self.0.recv().ok();
                 self.1.send(bytes.to_vec()).map_err(std::io::Error::other)?;
@@ -291,7 +292,7 @@ mod tests {
         }
         let (release, blocked) = channel();
         let (sender, receiver) = channel();
-        let output = Output::new(Blocked(blocked, sender), false);
+        let output = Output::new(BlockedWriter(blocked, sender), false);
         let source = output.source("fib-0", 0, 5);
         for _ in 0..LINES_MAX + 100 {
             source.line(b"x");
@@ -299,7 +300,7 @@ mod tests {
         drop(release);
         drop((output, source));
         let mut written: Vec<u8> = Vec::new();
-        while let Ok(bytes) = receiver.recv_timeout(Duration::from_secs(5)) {
+        while let Ok(bytes) = receiver.recv_timeout(Duration::from_secs(60)) {
             written.extend(bytes);
         }
         let text = String::from_utf8(written).unwrap();

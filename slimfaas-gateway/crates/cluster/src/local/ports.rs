@@ -11,19 +11,19 @@ use slimfaas_runtime::net;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Between two checks of an exhausted pool.
+/// Poll interval while the pool is exhausted.
 const RECHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Ports {
     pool: RangeInclusive<u16>,
     state: Mutex<PoolState>,
-    /// Notified whenever a port is returned.
+    /// Signals that a port was returned.
     freed: Notify,
 }
 
 struct PoolState {
     taken: BTreeSet<u16>,
-    /// Where the next search starts, so that ports are not reused while old connections to them may exist.
+    /// First candidate of the next search, so that ports are not reused while old connections to them may exist.
     next: u16,
 }
 
@@ -83,6 +83,8 @@ impl Drop for PortLease {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     /// A range of ports that are free now.
@@ -115,7 +117,7 @@ mod tests {
         let pool = free_range(1, 1);
         let other = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, *pool.start())).unwrap();
         let ports = Ports::new(pool);
-        let lease = timeout(Duration::from_secs(10), ports.wait(|| drop(other))).await.expect("found");
+        let lease = timeout(Duration::from_secs(60), ports.wait(|| drop(other))).await.expect("found");
         assert!(ports.lease().is_none());
         drop(lease);
     }
@@ -126,10 +128,9 @@ mod tests {
         let lease = ports.lease().unwrap();
         let mut exhausted = false;
         let mut waiting = Box::pin(ports.wait(|| exhausted = true));
-        let early = timeout(Duration::from_millis(20), &mut waiting).await;
-        assert!(early.is_err());
+        assert!(waiting.as_mut().now_or_never().is_none());
         drop(lease);
-        timeout(Duration::from_secs(2), &mut waiting).await.expect("woken");
+        timeout(Duration::from_secs(60), &mut waiting).await.expect("woken");
         drop(waiting);
         assert!(exhausted);
     }

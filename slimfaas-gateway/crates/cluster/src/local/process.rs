@@ -24,19 +24,25 @@ use super::caller::{LocalCallers, Registration};
 use super::child::SUBCOMMAND;
 use super::expand::Placeholders;
 use super::manifest::Launch;
-use super::output::{KeptOutput, OutputSource};
+use super::output::{OutputSource, OutputTail};
 use super::state::{STATE_VARIABLE, StateDirectory};
 
-/// For the last output of an ended process.
+/// Default grace period between SIGTERM and SIGKILL.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum wait for the response to a shutdown request.
+const SHUTDOWN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum wait for the remaining output of a process that has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) const fn restart_backoff() -> Backoff {
     Backoff::new(Duration::from_secs(1), Duration::from_secs(30))
 }
 
-/// What all processes of one `up` have in common.
+/// Starts child processes with the settings that all processes of one `up` share.
 pub(super) struct Launcher {
-    /// The `slimfaas` program, whose `local-child` ends processes with the gateway. `None`: processes start directly.
+    /// The `slimfaas` binary, whose `local-child` ends processes with the gateway. `None`: processes start directly.
     pub(super) wrapper: Option<PathBuf>,
     pub(super) state: Arc<StateDirectory>,
     pub(super) callers: Arc<LocalCallers>,
@@ -60,15 +66,15 @@ pub(super) struct ChildProcess {
 }
 
 impl Launcher {
-    /// Must be called on a thread that lives as long as the gateway: Linux treats the end of the thread that started a
-    /// process as the end of its parent. Threads of a blocking pool do not qualify.
+    /// Starts a process. Call it on a thread that lives as long as the gateway, not in a blocking pool: Linux treats
+    /// the end of the thread that started a process as the end of its parent.
     pub(super) fn start(
         &self,
         launch: &Launch,
         fill: Placeholders,
         caller: Caller,
         output: &OutputSource,
-        kept: Option<Arc<KeptOutput>>,
+        kept: Option<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
         let mut command = self.command(launch, fill);
         command.current_dir(&launch.directory).envs(self.environment(launch, fill));
@@ -104,14 +110,14 @@ impl Launcher {
                 command
             }
             None => {
-                let mut command = Command::new(words.next().expect("a valid launch has a program"));
+                let mut command = Command::new(words.next().expect("a valid launch names a binary"));
                 command.args(words);
                 command
             }
         }
     }
 
-    /// The manifest's variables, then ours (reference §7.3).
+    /// Returns the manifest's variables, overridden by those that the gateway sets.
     fn environment(&self, launch: &Launch, fill: Placeholders) -> BTreeMap<String, String> {
         let own = launch.environment.iter().map(|(name, value)| (name.clone(), fill.fill(value)));
         let mut environment: BTreeMap<String, String> = own.collect();
@@ -145,18 +151,18 @@ impl ChildProcess {
 
     /// Sends the request, then SIGTERM, and SIGKILL after `limit`.
     pub(super) async fn end(mut self, request: Option<ShutdownRequest>, limit: Duration) {
-        let polite = async {
+        let graceful = async {
             if let Some(request) = request {
                 tokio::select! {
                     _ = self.child.wait() => return,
-                    () = request.send() => {}
+                    () = request.send(SHUTDOWN_REQUEST_TIMEOUT) => {}
                 }
             }
             // Fails if the process has just ended.
             kill_process_group(self.group, Signal::TERM).ok();
             self.child.wait().await.ok();
         };
-        if timeout(limit, polite).await.is_err() {
+        if timeout(limit, graceful).await.is_err() {
             tracing::warn!(pid = self.group.as_raw_nonzero().get(), "process did not exit in time; killed it");
             self.kill_group();
         }
@@ -178,9 +184,8 @@ impl Drop for ChildProcess {
 }
 
 impl ShutdownRequest {
-    /// Ignores the response, and waits for it only briefly.
-    async fn send(self) {
-        let limit = Duration::from_secs(2);
+    /// Sends the request and ignores the response, for which it waits at most `limit`.
+    async fn send(self, limit: Duration) {
         let sent = async {
             let stream = net::connect(&self.address, limit).await.ok()?;
             let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
@@ -209,7 +214,8 @@ mod tests {
     async fn shutdown_request_is_a_post() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
-        let asking = ShutdownRequest { address: address.clone(), path: "/bye?x=1".into() }.send();
+        let asking =
+            ShutdownRequest { address: address.clone(), path: "/bye?x=1".into() }.send(Duration::from_secs(60));
         let answering = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut head = vec![0; 1024];

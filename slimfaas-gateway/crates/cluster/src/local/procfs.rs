@@ -6,7 +6,7 @@ use std::fs;
 pub(super) struct ProcessStat {
     pub(super) pid: i32,
     pub(super) group: i32,
-    /// Clock ticks after boot: identifies a process together with its pid.
+    /// Start time in clock ticks after boot; identifies a process together with its pid.
     pub(super) start: u64,
 }
 
@@ -14,7 +14,7 @@ pub(super) fn stat(pid: i32) -> Option<ProcessStat> {
     parse_stat(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// `pid (name) state ppid pgrp … starttime …`; the name may hold spaces and parentheses.
+/// Parses `pid (name) state ppid pgrp … starttime …`; the name may contain spaces and parentheses.
 fn parse_stat(pid: i32, text: &str) -> Option<ProcessStat> {
     let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
     let group = fields.nth(2)?.parse().ok()?;
@@ -27,7 +27,7 @@ pub(super) fn all() -> impl Iterator<Item = ProcessStat> {
     entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?))
 }
 
-/// Whether the process was started with this variable; `false` if its environment is not readable.
+/// Returns whether the process was started with this variable; `false` if its environment is not readable.
 pub(super) fn has_variable(pid: i32, name: &str, value: &str) -> bool {
     let variable = format!("{name}={value}");
     let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();

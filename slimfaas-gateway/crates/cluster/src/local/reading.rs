@@ -14,7 +14,7 @@ use super::schema::join;
 #[derive(Clone)]
 pub(super) struct Cursor<'a> {
     node: Option<&'a YamlNode>,
-    /// Of the node, or of the closest ancestor that exists.
+    /// Position of the node, or of its closest existing ancestor.
     at: SourcePosition,
     path: String,
     report: &'a ManifestReport,
@@ -93,7 +93,7 @@ impl<'a> Cursor<'a> {
         found.map(|(_, value)| *value)
     }
 
-    /// An absolute URL path, which may contain placeholders.
+    /// Reads an absolute URL path, which may contain placeholders.
     pub(super) fn url_path(&self, default: &str) -> String {
         let Some(text) = self.scalar() else { return default.to_owned() };
         let plain = |b: u8| matches!(b, b'!'..=b'~') && b != b'#';
@@ -125,7 +125,7 @@ impl<'a> Cursor<'a> {
         self.entries().into_iter().filter_map(|(name, entry)| Some((name.to_owned(), entry.text()?))).collect()
     }
 
-    /// A command with at least a program.
+    /// Reads a command, which must at least name a binary.
     pub(super) fn command(&self) -> Vec<String> {
         let is_bad = |node: &YamlNode| node.value == YamlValue::Bad;
         let already_reported = match self.node {
@@ -135,7 +135,7 @@ impl<'a> Cursor<'a> {
         };
         let command = self.texts();
         if command.first().is_none_or(String::is_empty) && !already_reported {
-            self.problem("a command is required: a list of the program and its arguments, run without a shell");
+            self.problem("a command is required: a list of the binary and its arguments, run without a shell");
         }
         command
     }

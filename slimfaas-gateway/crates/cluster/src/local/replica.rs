@@ -9,25 +9,21 @@ use std::time::Duration;
 
 use rustix::process::Pid;
 use slimfaas_model::caller::Caller;
-use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock;
+use slimfaas_table::pod::PodState;
 use slimfaas_table::probe::{self, HealthPolicy, NeverReady, Probe, StartPolicy};
 use slimfaas_table::start::StartPhase;
-use slimfaas_table::view::{Address, Endpoint, PodState};
-use tokio::sync::watch;
+use slimfaas_table::view::Address;
 use tokio::time::{sleep, timeout};
 
 use super::expand::Placeholders;
 use super::freeze;
 use super::manifest::{FunctionEntry, FunctionRuntime, Health, Launch};
-use super::process::{ChildProcess, ShutdownRequest, restart_backoff};
-use super::supervisor::LocalCluster;
+use super::process::{ChildProcess, SHUTDOWN_TIMEOUT, ShutdownRequest, restart_backoff};
+use super::supervisor::{LocalCluster, Replica, Stop};
 
-/// The exit code of a program that cannot be started, as in shells.
+/// The exit code of a command that cannot be started, as in shells.
 const NOT_STARTED: i32 = 127;
-
-/// From SIGTERM to SIGKILL unless the manifest specifies it.
-pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval for the running requests of a draining replica.
 const DRAIN_PERIOD: Duration = Duration::from_millis(10);
@@ -35,27 +31,9 @@ const DRAIN_PERIOD: Duration = Duration::from_millis(10);
 /// The shortest drain timeout; functions with a longer request timeout get that.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
-pub(super) struct Replica {
-    pub(super) function: FunctionId,
-    pub(super) index: u32,
-    pub(super) pod: Arc<str>,
-    /// From the supervisor. A closed channel counts as `Now`.
-    pub(super) stop: watch::Receiver<Stop>,
-}
-
-/// When the supervisor wants the replica to end.
-#[derive(Clone)]
-pub(super) enum Stop {
-    No,
-    /// After the requests on these endpoints, which are in no view any more.
-    Drain(Vec<Arc<Endpoint>>),
-    /// Immediately: the gateway is shutting down.
-    Now,
-}
-
 enum ReplicaEnd {
     Stopped,
-    /// After this time, for this reason.
+    /// The process exited; contains its run time and the reason.
     Exited(Duration, String),
 }
 
@@ -141,10 +119,10 @@ async fn run_once(
     }
 }
 
-/// Why a process has ended, and where to look.
-fn describe(status: ExitStatus, program: &str) -> String {
+/// Explains why a process exited, and what to check.
+fn describe(status: ExitStatus, binary: &str) -> String {
     match (status.code(), status.signal()) {
-        (Some(NOT_STARTED), _) => format!("{program} cannot be started; check that it exists and may be executed"),
+        (Some(NOT_STARTED), _) => format!("{binary} cannot be started; check that it exists and may be executed"),
         (Some(code), _) => format!("its process ended with exit code {code}; see its output"),
         (None, Some(signal)) => format!("its process was killed by signal {signal}"),
         (None, None) => "its process ended".to_owned(),

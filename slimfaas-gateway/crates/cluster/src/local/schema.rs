@@ -9,11 +9,11 @@ use super::document::{ManifestReport, YamlNode, YamlValue};
 pub(super) enum KeyShape {
     Scalar,
     List,
-    /// Exactly these keys, ignoring case.
+    /// A map with only these keys, ignoring case.
     Keys(&'static [(&'static str, KeyShape)]),
-    /// Names that the user chooses, case-sensitive.
+    /// A map whose case-sensitive keys the user chooses.
     Named(&'static KeyShape),
-    /// Accepted but ignored.
+    /// A value that is accepted but ignored.
     Anything,
 }
 
@@ -152,7 +152,7 @@ pub(super) fn join(path: &str, key: &str) -> String {
     if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
 
-/// Lays `over` on `base`: maps merge, scalars and lists replace, null removes.
+/// Merges `over` into `base`: maps merge, scalars and lists replace, null removes.
 pub(super) fn merge(base: &mut YamlNode, over: YamlNode) {
     let YamlValue::Map(new) = over.value else {
         *base = over;
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(plain(&merged), plain(&expected));
     }
 
-    /// Without positions, which differ between files.
+    /// Converts a tree to JSON without the positions, which differ between files.
     fn plain(node: &YamlNode) -> serde_json::Value {
         match &node.value {
             YamlValue::Map(entries) => entries.iter().map(|(key, node)| (key.clone(), plain(node))).collect(),

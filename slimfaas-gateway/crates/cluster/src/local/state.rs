@@ -16,19 +16,36 @@ const LOCK: &str = "lock";
 /// One file per running process, named by its pid and containing its start time. The pid is also that of its group.
 const CHILDREN: &str = "children";
 
-/// Set for every process, to recognize those that a killed `up` left behind.
+/// Variable that is set for every process, to recognize those that a killed `up` left behind.
 pub(super) const STATE_VARIABLE: &str = "SLIMFAAS_LOCAL_STATE";
 
+/// The state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
+    /// A file operation failed.
     #[error("state directory {path}: {source}")]
-    Io { path: PathBuf, source: io::Error },
+    Io {
+        /// Path of the file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// Another process holds the directory's lock.
     #[error("state directory {0} is in use by another `slimfaas local up`; stop it, or choose another name")]
     InUse(PathBuf),
+    /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
     NotOurs(PathBuf),
+    /// The marker file belongs to a different manifest.
     #[error("state directory {path} belongs to {found}, not to {wanted}; use --clean to reset it")]
-    Different { path: PathBuf, found: String, wanted: String },
+    Different {
+        /// Path of the state directory.
+        path: PathBuf,
+        /// Description of the manifest in the marker file.
+        found: String,
+        /// Description of the manifest that is being started.
+        wanted: String,
+    },
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -45,7 +62,7 @@ impl Marker {
     }
 }
 
-/// Locked while `up` runs; the lock ends with the process.
+/// The state directory of a manifest, locked until it is dropped or the process ends.
 #[derive(Debug)]
 pub struct StateDirectory {
     path: PathBuf,
@@ -56,6 +73,9 @@ pub struct StateDirectory {
 impl StateDirectory {
     /// Locks the directory and ends the processes that a killed `up` left running. `clean` removes its content first. A
     /// directory without a marker is never touched.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked, holds unrelated files or another manifest's state, or cannot be written.
     pub fn open(manifest: &Manifest, clean: bool) -> Result<Self, StateError> {
         let path = std::path::absolute(&manifest.state.directory).unwrap_or(manifest.state.directory.clone());
         let io = |source| StateError::Io { path: path.clone(), source };
@@ -91,6 +111,7 @@ impl StateDirectory {
         Ok(directory)
     }
 
+    /// Returns the absolute path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -173,7 +194,7 @@ impl Drop for StateDirectory {
             // The lock file remains: if it were removed, two processes could lock two files of the same name.
             self.empty().ok();
         }
-        // Explicitly, since a child that has not executed its program yet still has the file open.
+        // Explicitly, since a child that has not called exec yet still has the file open.
         self.lock.unlock().ok();
     }
 }

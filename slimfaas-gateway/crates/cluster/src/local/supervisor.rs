@@ -1,11 +1,9 @@
 //! The local [`Cluster`]: manages the replicas of all functions and their state in the table.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -13,35 +11,31 @@ use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_runtime::clock;
 use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
+use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
-use slimfaas_table::view::{Address, Endpoint, Pod, PodState};
+use slimfaas_table::view::{Address, Endpoint};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::timeout;
 
 use super::caller::LocalCallers;
-use super::dependency;
-use super::jobs::{self, LocalJobs};
+use super::jobs::LocalJobs;
 use super::manifest::{FunctionEntry, FunctionRuntime, Manifest};
-use super::output::{KeptOutput, Output, OutputSource};
+use super::output::{Output, OutputSource, OutputTail};
 use super::ports::Ports;
 use super::process::Launcher;
-use super::replica::{self, Replica, SHUTDOWN_TIMEOUT, Stop};
 use super::state::StateDirectory;
 
-/// Replicas per function, whatever its `ReplicaMax`: the size of the default port pool.
+/// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port pool.
 const REPLICAS_MAX: u32 = 1000;
 
-/// The last output of each replica, which is kept for readers.
+/// Size of the output tail that is kept per replica, in bytes.
 const REPLICA_LOG_BYTES: usize = 64 * 1024;
 
-/// Added to the longest shutdown timeout.
-const STOP_MARGIN: Duration = Duration::from_secs(2);
-
+/// Settings of a [`LocalCluster`] that do not come from the manifest.
 pub struct LocalOptions {
+    /// Destination of the processes' stdout and stderr.
     pub output: Output,
-    /// The `slimfaas` program, normally the running one, which ends processes with the gateway (see `child`). `None`:
+    /// The `slimfaas` binary, normally the running one, which ends processes with the gateway (see `child`). `None`:
     /// processes start directly.
     pub wrapper: Option<PathBuf>,
 }
@@ -58,27 +52,27 @@ pub struct LocalCluster {
     output: Output,
     /// The length of the longest name, to align the output.
     name_width: usize,
-    /// To `run`. Bounded by `REPLICAS_MAX` per function.
+    /// Replicas for the worker to start; at most `REPLICAS_MAX` per function.
     starts: mpsc::UnboundedSender<Replica>,
-    starting: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
+    pub(super) starting: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
     pub(super) local_jobs: LocalJobs,
-    /// Changes with the results of `dependency_ready`.
+    /// Counter that changes with the results of `dependency_ready`.
     dependencies: watch::Sender<u64>,
 }
 
 struct LocalFunction {
     entry: FunctionEntry,
-    /// Without arguments, which may be secret.
-    program: Option<Arc<str>>,
+    /// The function's binary, without the arguments, which may be secret.
+    binary: Option<Arc<str>>,
     replicas_max: u32,
     state: Mutex<SupervisedFunction>,
-    /// Of each replica by its name, over restarts and while it is gone.
-    outputs: Mutex<BTreeMap<Arc<str>, Arc<KeptOutput>>>,
+    /// Output by replica name, kept across restarts and scale-downs.
+    outputs: Mutex<BTreeMap<Arc<str>, Arc<OutputTail>>>,
 }
 
 struct SupervisedFunction {
     requested: u32,
-    /// Oldest first.
+    /// The replicas, oldest first.
     replicas: Vec<ReplicaState>,
 }
 
@@ -88,6 +82,25 @@ struct ReplicaState {
     /// Earlier endpoints that may still have running requests.
     former_endpoints: Vec<Arc<Endpoint>>,
     stop: watch::Sender<Stop>,
+}
+
+/// The handle that the supervisor passes to the task of one replica.
+pub(super) struct Replica {
+    pub(super) function: FunctionId,
+    pub(super) index: u32,
+    pub(super) pod: Arc<str>,
+    /// Stop requests from the supervisor. A closed channel counts as `Now`.
+    pub(super) stop: watch::Receiver<Stop>,
+}
+
+/// The supervisor's request to stop a replica.
+#[derive(Clone)]
+pub(super) enum Stop {
+    No,
+    /// Stop once the in-flight requests on these retired endpoints have finished.
+    Drain(Vec<Arc<Endpoint>>),
+    /// Stop immediately: the gateway is shutting down.
+    Now,
 }
 
 impl LocalCluster {
@@ -102,12 +115,12 @@ impl LocalCluster {
         let functions = manifest.functions.iter().map(|(name, entry)| {
             let state = Mutex::new(SupervisedFunction { requested: entry.spec.replicas_min, replicas: Vec::new() });
             let replicas_max = replicas_max(&entry.spec);
-            let program = match &entry.runs {
-                FunctionRuntime::Processes(launch) => launch.command.first().map(|program| program.as_str().into()),
+            let binary = match &entry.runs {
+                FunctionRuntime::Processes(launch) => launch.command.first().map(|binary| binary.as_str().into()),
                 FunctionRuntime::External(_) => None,
             };
             let (entry, outputs) = (entry.clone(), Mutex::default());
-            (FunctionId::new(namespace, name), LocalFunction { entry, program, replicas_max, state, outputs })
+            (FunctionId::new(namespace, name), LocalFunction { entry, binary, replicas_max, state, outputs })
         });
         let functions: BTreeMap<FunctionId, LocalFunction> = functions.collect();
         let (starts, starting) = mpsc::unbounded_channel();
@@ -143,65 +156,12 @@ impl LocalCluster {
         Arc::clone(&self.launcher.callers)
     }
 
-    /// Changes whenever the result of `dependency_ready` may have changed.
+    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
         self.dependencies.subscribe()
     }
 
-    /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it once, on a runtime
-    /// whose threads live as long as the gateway.
-    pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        let starting = self.starting.lock().take();
-        let mut starting = starting.expect("run is called once");
-        let runs = self.local_jobs.starting.lock().take();
-        let mut runs = runs.expect("run is called once");
-        let mut stop = std::pin::pin!(stop);
-        let stopping = watch::Sender::new(false);
-        let mut tasks = JoinSet::new();
-        for (position, name) in self.manifest.processes.keys().enumerate() {
-            let output = self.source(name, self.functions.len() + position);
-            tasks.spawn(dependency::run(Arc::clone(&self), name.clone(), output, stopping.subscribe()));
-        }
-        loop {
-            tokio::select! {
-                // Nothing starts after the stop.
-                biased;
-                () = &mut stop => break,
-                Some(replica) = starting.recv() => {
-                    tasks.spawn(replica::run(Arc::clone(&self), replica));
-                }
-                Some(run) = runs.recv() => {
-                    tasks.spawn(jobs::run(Arc::clone(&self), run));
-                }
-                Some(ended) = tasks.join_next() => log_panic(ended),
-            }
-        }
-        starting.close();
-        runs.close();
-        self.local_jobs.stop_all();
-        while let Ok(replica) = starting.try_recv() {
-            self.remove_pod(&replica);
-        }
-        stopping.send_replace(true);
-        self.stop_replicas();
-        let all = async {
-            while let Some(ended) = tasks.join_next().await {
-                log_panic(ended)
-            }
-        };
-        if timeout(self.stop_deadline(), all).await.is_err() {
-            tracing::warn!("some processes did not exit in time; killing them");
-        }
-        // Dropping the remaining tasks kills their processes.
-        tasks.shutdown().await;
-    }
-
-    fn stop_deadline(&self) -> Duration {
-        let timeouts = self.manifest.functions.values().filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
-        timeouts.chain([SHUTDOWN_TIMEOUT]).max().unwrap_or(SHUTDOWN_TIMEOUT) + STOP_MARGIN
-    }
-
-    fn stop_replicas(&self) {
+    pub(super) fn stop_replicas(&self) {
         for (id, function) in &self.functions {
             let mut state = function.lock();
             state.requested = 0;
@@ -273,7 +233,7 @@ impl LocalCluster {
         self.change_pod(replica, pod_state, address, None);
     }
 
-    /// The process of a replica cannot start, or has ended; it is restarted after a pause.
+    /// Marks a replica as failed: its process cannot start or has exited, and is restarted after a backoff.
     pub(super) fn set_failed(&self, replica: &Replica, message: &str) {
         self.change_pod(replica, PodState::Failed("CrashLoopBackOff".into()), None, Some(message.into()));
     }
@@ -299,14 +259,14 @@ impl LocalCluster {
         self.publish(&replica.function, function, &state);
     }
 
-    /// Called with the function's lock held, to keep the order of changes.
+    /// Writes a function to the table. The caller holds the function's lock, to keep changes in order.
     fn publish(&self, id: &FunctionId, function: &LocalFunction, state: &SupervisedFunction) {
         self.table.put(FunctionReport {
             id: id.clone(),
             kind: WorkloadKind::Deployment,
             spec: Arc::clone(&function.entry.spec),
             problems: Arc::clone(&function.entry.problems),
-            image: function.program.clone(),
+            image: function.binary.clone(),
             replicas_requested: state.requested,
             autoscaler: None,
             pods: state.replicas.iter().map(|replica| replica.pod.clone()).collect(),
@@ -342,22 +302,22 @@ impl LocalCluster {
         self.source(&replica.pod, position.unwrap_or(0))
     }
 
-    /// Where the output of a replica is kept.
-    pub(super) fn replica_output(&self, replica: &Replica) -> Option<Arc<KeptOutput>> {
+    /// Returns the buffer that keeps the output of a replica.
+    pub(super) fn replica_output(&self, replica: &Replica) -> Option<Arc<OutputTail>> {
         let mut outputs = self.functions.get(&replica.function)?.outputs.lock();
-        let new = || Arc::new(KeptOutput::new(REPLICA_LOG_BYTES));
+        let new = || Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
         Some(Arc::clone(outputs.entry(Arc::clone(&replica.pod)).or_insert_with(new)))
     }
 
-    fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<KeptOutput>, LogError> {
+    fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<OutputTail>, LogError> {
         let function = self.functions.get(function).ok_or(LogError::Unknown)?;
         let present: Vec<Pod> = function.lock().replicas.iter().map(|replica| replica.pod.clone()).collect();
         let outputs = function.outputs.lock();
         let output = match &wanted.pod {
             Some(pod) => outputs.get(&**pod),
-            // Of a function that sleeps, the first replica that it had.
+            // A function that is scaled to zero falls back to its first former replica.
             None => {
-                let telling = logs::most_telling(&present).and_then(|pod| outputs.get(&pod.name));
+                let telling = logs::most_relevant_pod(&present).and_then(|pod| outputs.get(&pod.name));
                 telling.or_else(|| outputs.values().next())
             }
         };
@@ -369,7 +329,7 @@ impl LocalCluster {
         self.source(&job.name, self.functions.len() + self.processes.len() + position)
     }
 
-    fn source(&self, name: &str, position: usize) -> OutputSource {
+    pub(super) fn source(&self, name: &str, position: usize) -> OutputSource {
         self.output.source(name, position, self.name_width)
     }
 }
@@ -446,7 +406,7 @@ impl ReplicaState {
     }
 }
 
-/// Reference §7.3.
+/// Returns `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and `ReplicasAtStart`, as SlimFaas (.NET) does.
 fn replicas_max(spec: &FunctionSpec) -> u32 {
     let floor = spec.replicas_min.max(spec.replicas_at_start);
     spec.scale
@@ -454,10 +414,4 @@ fn replicas_max(spec: &FunctionSpec) -> u32 {
         .and_then(|scale| scale.replicas_max)
         .unwrap_or(floor)
         .clamp(spec.replicas_min.min(REPLICAS_MAX), REPLICAS_MAX)
-}
-
-fn log_panic(ended: Result<(), JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(%error, "the task of a process panicked; its process was killed");
-    }
 }

@@ -7,10 +7,10 @@ use slimfaas_model::spec::CallPolicy;
 use super::json::{JsonField, JsonObject};
 use super::{AnnotationText, HTTP_TIMEOUT_SECS_MAX, SpecDraft};
 
-/// Retries of one request. Each is a call to the function and an entry in the request's history.
+/// Maximum retries of one request. Each is a call to the function and an entry in the request's history.
 const RETRIES_MAX: usize = 100;
 
-/// A week.
+/// Maximum delay before a retry, in seconds: one week.
 const RETRY_DELAY_SECS_MAX: u32 = 604_800;
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
@@ -40,7 +40,8 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 
 fn read_policy(mut section: JsonObject<'_>, policy: &mut CallPolicy, last: &CallPolicy) {
     let duration = |seconds: u32| Duration::from_secs(seconds.into());
-    let timeout = section.whole("HttpTimeout", &(1..=HTTP_TIMEOUT_SECS_MAX), &last.http_timeout.as_secs().to_string());
+    let timeout =
+        section.integer("HttpTimeout", &(1..=HTTP_TIMEOUT_SECS_MAX), &last.http_timeout.as_secs().to_string());
     policy.http_timeout = timeout.map(duration).or(policy.http_timeout, last.http_timeout);
     let used: Vec<u64> = last.retry_delays.iter().map(Duration::as_secs).collect();
     let delays = section.numbers("TimeoutRetries", &(0..=RETRY_DELAY_SECS_MAX), RETRIES_MAX, &used);

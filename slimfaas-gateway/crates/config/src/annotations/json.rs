@@ -22,7 +22,7 @@ pub(super) struct JsonObject<'p> {
 #[derive(Debug, PartialEq)]
 pub(super) enum JsonField<T> {
     Absent,
-    /// Already reported.
+    /// The value is invalid and has been reported.
     Bad,
     Given(T),
 }
@@ -36,7 +36,7 @@ impl<T> JsonField<T> {
         }
     }
 
-    /// The value, or what an absent or an invalid field counts as.
+    /// Returns the value, or the fallback for an absent or an invalid field.
     pub(super) fn or(self, absent: T, bad: T) -> T {
         match self {
             Self::Absent => absent,
@@ -126,7 +126,7 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    pub(super) fn whole(&mut self, name: &'static str, range: &RangeInclusive<u32>, used: &str) -> JsonField<u32> {
+    pub(super) fn integer(&mut self, name: &'static str, range: &RangeInclusive<u32>, used: &str) -> JsonField<u32> {
         let Some(value) = self.take(name) else { return JsonField::Absent };
         match within(&value, range) {
             Some(number) => JsonField::Given(number),
@@ -161,7 +161,7 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    /// One of `words`, case sensitive.
+    /// Takes a field that must be one of `words`, case sensitive.
     pub(super) fn word<T: Copy>(&mut self, name: &'static str, words: &[(&str, T)], used: &str) -> JsonField<T> {
         let Some(value) = self.take(name) else { return JsonField::Absent };
         match words.iter().find(|(word, _)| value.as_str() == Some(word)) {

@@ -6,12 +6,12 @@ use slimfaas_model::visibility::{EventSubscription, PathRule, Visibility};
 
 use super::{AnnotationText, SpecDraft, VISIBILITIES, quoted};
 
-/// Entries per list. Path rules are checked one by one for each request.
+/// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
 
 const PROCESS: &str = "processes:";
 
-/// The entries of a comma-separated list.
+/// Returns the entries of a comma-separated list.
 pub(crate) fn entries(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
 }
@@ -109,7 +109,7 @@ pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     }
 }
 
-/// For an entry with special characters: the whole segments before them. `None`: it is a plain path.
+/// Returns the whole segments before the first special character, or `None` if the path has none.
 fn literal_prefix(path: &str) -> Option<&str> {
     if path.is_empty() {
         return Some("");

@@ -18,10 +18,10 @@ const SOURCES_MAX: usize = 16;
 
 const POLICIES_MAX: usize = 16;
 
-/// An hour, as in Kubernetes. Decisions are kept for this long.
+/// Maximum stabilization window and policy period, in seconds: one hour, as in Kubernetes.
 const WINDOW_SECS_MAX: u32 = 3600;
 
-/// Milliseconds (reference §2.2).
+/// Allowed scrape intervals, in milliseconds.
 const SCRAPE_INTERVAL: std::ops::RangeInclusive<u32> = 1000..=300_000;
 
 const LAST_OR_NONE: &str = "the last good value, else none";
@@ -32,9 +32,9 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         draft.spec.scale = last.cloned();
         return;
     };
-    let replicas_max = document.whole("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE);
+    let replicas_max = document.integer("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE);
     let replicas_max = replicas_max.map(Some).or(None, last.and_then(|scale| scale.replicas_max));
-    let interval = document.whole("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE);
+    let interval = document.integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE);
     let interval = interval.map(|millis| Some(Duration::from_millis(millis.into())));
     let scrape_interval = interval.or(None, last.and_then(|scale| scale.scrape_interval));
     let from_zero = document.flag("ScaleFromZero", LAST_OR_NONE);
@@ -65,7 +65,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     });
 }
 
-/// The annotations that Prometheus' own service discovery reads by convention.
+/// Parses the conventional `prometheus.io/…` annotations.
 pub(super) fn pod_metrics(problems: &mut Problems, annotations: &BTreeMap<String, String>) -> PodMetrics {
     let text = |key: &str| annotations.get(key).map(|text| text.trim());
     let default = PodMetrics::default();
@@ -114,9 +114,9 @@ fn read_behavior(
         JsonField::Given(direction) => direction,
     };
     let window = (0..=WINDOW_SECS_MAX, last.stabilization.as_secs().to_string());
-    let stabilization = direction.whole("StabilizationWindowSeconds", &window.0, &window.1);
+    let stabilization = direction.integer("StabilizationWindowSeconds", &window.0, &window.1);
     let stabilization = stabilization.map(|seconds| Duration::from_secs(seconds.into()));
-    // As in the original, a direction without a window has none.
+    // As in SlimFaas (.NET), the window defaults to zero once the direction is specified.
     let stabilization = stabilization.or(Duration::ZERO, last.stabilization);
     let policies = match limited(&mut direction, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
         JsonField::Absent => default.policies,
@@ -133,15 +133,15 @@ fn read_policies(direction: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<Sca
         let mut entry = direction.element("Policies", index, entry);
         let words = [("Percent", PolicyKind::Percent), ("Pods", PolicyKind::Pods)];
         let kind = entry.word("Type", &words, "Percent").unwrap_or(PolicyKind::Percent);
-        let value = entry.whole("Value", &(0..=REPLICAS_MAX), "100").unwrap_or(100);
-        let seconds = entry.whole("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15").unwrap_or(15);
+        let value = entry.integer("Value", &(0..=REPLICAS_MAX), "100").unwrap_or(100);
+        let seconds = entry.integer("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15").unwrap_or(15);
         entry.finish();
         ScalePolicy { kind, value, period: Duration::from_secs(seconds.into()) }
     };
     entries.into_iter().enumerate().map(policy).collect()
 }
 
-/// A source without a valid name and URL is left out; its triggers are kept, and have no value.
+/// Parses the sources. A source without a valid name and URL is left out; its triggers are kept, and have no value.
 fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<ScaleSource> {
     let mut sources: Vec<ScaleSource> = Vec::new();
     for (index, entry) in entries.into_iter().enumerate() {
@@ -170,7 +170,8 @@ fn source_url(text: &str) -> Option<Uri> {
     (is_http && !has_credentials && !text.contains('#')).then_some(url)
 }
 
-/// Triggers that cannot be evaluated are kept: while there is one, the function is not scaled down.
+/// Parses the triggers. Triggers that cannot be evaluated are kept: while there is one, the function is not scaled
+/// down.
 fn read_triggers(document: &mut JsonObject<'_>, entries: Vec<Value>, sources: &[ScaleSource]) -> Vec<ScaleTrigger> {
     let trigger = |(index, entry)| {
         let mut entry = document.element("Triggers", index, entry);
@@ -202,7 +203,7 @@ fn read_triggers(document: &mut JsonObject<'_>, entries: Vec<Value>, sources: &[
     entries.into_iter().enumerate().map(trigger).collect()
 }
 
-/// A list of at most `count_max` entries.
+/// Takes a list of at most `count_max` entries.
 fn limited(object: &mut JsonObject<'_>, name: &'static str, count_max: usize, used: &str) -> JsonField<Vec<Value>> {
     match object.list(name, used) {
         JsonField::Given(entries) if entries.len() > count_max => {

@@ -79,7 +79,7 @@ fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Nai
     sorted.into_iter().collect()
 }
 
-/// Of entries with the same time the last one applies.
+/// Parses the idle timeouts. If several entries have the same time, the last one applies.
 fn read_timeouts(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<ScheduledTimeout> {
     let entries = match times.list("ScaleDownTimeout", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
@@ -103,7 +103,7 @@ fn read_timeouts(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Sch
                 None
             }
         };
-        let value = match entry.whole("Value", &(0..=NUMBER_MAX), "nothing, the entry is skipped") {
+        let value = match entry.integer("Value", &(0..=NUMBER_MAX), "nothing, the entry is skipped") {
             JsonField::Given(seconds) => Some(seconds),
             JsonField::Bad => None,
             JsonField::Absent => {
@@ -121,7 +121,7 @@ fn read_timeouts(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Sch
 
 const TIME_ALLOWED: &str = "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
 
-/// `H:m`: one or two digits each.
+/// Parses `H:m`, with one or two digits each.
 fn time_of_day(text: &str) -> Option<NaiveTime> {
     let (hour, minute) = text.trim().split_once(':')?;
     let number = |digits: &str| -> Option<u32> {

@@ -65,7 +65,7 @@ fn only_true_makes_a_function() {
 }
 
 #[test]
-fn the_reference_example() {
+fn parses_a_typical_example() {
     check(
         &[
             ("Function", "true"),
@@ -86,8 +86,8 @@ fn the_reference_example() {
         |spec| {
             spec.replicas_at_start = 2;
             spec.idle_timeout = Duration::from_secs(600);
-            spec.parallel.per_function = Some(40);
-            spec.parallel.per_pod = Some(20);
+            spec.concurrency.per_function = Some(40);
+            spec.concurrency.per_pod = Some(20);
             spec.depends_on = vec![Dependency::Workload("catalog".into()), Dependency::Workload("pricing".into())];
             spec.path_rules = vec![rule("/internal", Visibility::Private), rule("/admin", Visibility::Private)];
             spec.subscribe_events = vec![
@@ -130,7 +130,7 @@ fn numbers() {
         &["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \
            found \"5m\"; allowed: a whole number from 0 to 2147483647; used instead: 300"],
     );
-    check(&[("NumberParallelRequest", "1")], |spec| spec.parallel.per_function = Some(1), &[]);
+    check(&[("NumberParallelRequest", "1")], |spec| spec.concurrency.per_function = Some(1), &[]);
     check(
         &[("NumberParallelRequest", "0"), ("NumberParallelRequestPerPod", "")],
         |_| {},
@@ -164,7 +164,7 @@ fn words() {
 }
 
 #[test]
-fn what_cannot_be_read_is_private_and_untrusted_whatever_was_before() {
+fn invalid_visibility_and_trust_fail_closed() {
     let open = FunctionSpec::default();
     for last in [None, Some(&open)] {
         check_after(
@@ -183,7 +183,7 @@ fn what_cannot_be_read_is_private_and_untrusted_whatever_was_before() {
 }
 
 #[test]
-fn direct_access_is_a_word() {
+fn parses_direct_access() {
     for (word, access) in [("Open", DirectAccess::Open), ("guarded", DirectAccess::Guarded)] {
         check(&[("DirectAccess", word)], |spec| spec.direct_access = access, &[]);
     }
@@ -251,7 +251,7 @@ fn events_and_paths_without_a_prefix_have_the_default_visibility() {
 }
 
 #[test]
-fn an_unknown_prefix_closes() {
+fn unknown_prefix_is_private() {
     check(
         &[("SubscribeEvents", "Secret:x"), ("PathsStartWithVisibility", "Secret:/x,Public:/y")],
         |spec| {
@@ -281,7 +281,7 @@ fn a_colon_in_a_path_or_an_event_is_part_of_it() {
 }
 
 #[test]
-fn entries_that_no_request_could_match_only_ever_close() {
+fn unmatchable_path_rules_fail_closed() {
     let allowed = "allowed: a path, of which every continuation is covered, without * ? # or ;";
     for (entry, rules, used) in [
         ("Private:/admin/*", vec![rule("/admin", Visibility::Private)], "Private:/admin"),
@@ -320,7 +320,7 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
 }
 
 #[test]
-fn too_many_path_rules_close_the_rest() {
+fn excess_path_rules_fail_closed() {
     let exactly = vec!["Public:/a"; 256].join(",");
     let mut rules = vec![rule("/a", Visibility::Public); 256];
     check(&[("PathsStartWithVisibility", &exactly)], |spec| spec.path_rules.clone_from(&rules), &[]);
@@ -369,7 +369,7 @@ fn reports_only_unknown_slimfaas_annotations() {
 #[test]
 fn a_bad_value_keeps_the_last_good_one() {
     let mut good = FunctionSpec { replicas_min: 7, ..FunctionSpec::default() };
-    good.parallel.per_pod = Some(3);
+    good.concurrency.per_pod = Some(3);
     good.async_calls.retry_delays = seconds(&[9]);
     good.depends_on = vec![Dependency::Workload("a".into())];
     let scale = annotations(&[("SlimFaas/Scale", r#"{"ReplicaMax":4}"#)]);

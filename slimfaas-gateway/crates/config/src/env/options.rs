@@ -3,121 +3,24 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use slimfaas_model::problem::Problem;
-
-use super::otlp::OtlpDraft;
+use super::draft::Orchestrator;
+use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
+use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values;
 use crate::annotations::lists::entries;
 use crate::url_template::UrlTemplate;
-use crate::{Config, CorsOrigins, DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
-
-/// One option.
-pub(super) struct EnvOption {
-    /// The current name first, then older ones in order of precedence.
-    pub(super) names: &'static [&'static str],
-    /// In the syntax of the option; empty: not set.
-    pub(super) default: &'static str,
-    pub(super) doc: &'static str,
-    pub(super) value: OptionValue,
-}
-
-/// How a value is parsed, and where it is stored.
-pub(super) enum OptionValue {
-    Whole(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
-    /// The range is in milliseconds.
-    Seconds(RangeInclusive<u64>, fn(&mut ConfigDraft, Duration)),
-    Bytes(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
-    /// What is allowed, and a parser whose error says what is allowed.
-    Text(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
-    /// As `Text`, and may also be given as `Name__0`, `Name__1`, ….
-    List(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
-}
-
-use OptionValue::{Bytes, List, Seconds, Text, Whole};
-
-impl OptionValue {
-    pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), String> {
-        let invalid = || format!("allowed: {}", self.allowed());
-        match self {
-            Whole(range, set) => set(draft, values::whole(text, range).ok_or_else(invalid)?),
-            Seconds(range, set) => set(draft, values::duration(text, range).ok_or_else(invalid)?),
-            Bytes(range, set) => set(draft, values::bytes(text, range).ok_or_else(invalid)?),
-            // The default of options that are not set.
-            Text(..) | List(..) if text.is_empty() => {}
-            Text(_, set) | List(_, set) => set(draft, text)?,
-        }
-        Ok(())
-    }
-
-    pub(super) fn allowed(&self) -> String {
-        let show = |range: &RangeInclusive<u64>, show: fn(u64) -> String| {
-            format!("{} to {}", show(*range.start()), show(*range.end()))
-        };
-        match self {
-            Whole(range, _) => show(range, |number| number.to_string()),
-            Seconds(range, _) => show(range, values::show_seconds) + " seconds",
-            Bytes(range, _) => show(range, values::show_bytes),
-            Text(allowed, _) | List(allowed, _) => (*allowed).to_owned(),
-        }
-    }
-}
-
-/// A configuration that is being built. All fields start empty; the options' defaults fill them (a test checks that).
-#[derive(Default)]
-pub(super) struct ConfigDraft {
-    pub(super) config: Config,
-    pub(super) orchestrator: Orchestrator,
-    /// The text of the fixed list.
-    pub(super) functions: Option<String>,
-    /// The default depends on the orchestrator.
-    pub(super) drain_delay: Option<Duration>,
-    /// The default depends on the orchestrator.
-    pub(super) cors: Option<CorsOrigins>,
-    /// Telemetry, whose options depend on each other.
-    pub(super) otlp: OtlpDraft,
-    /// Ignored parts of structured values.
-    pub(super) warnings: Vec<Problem>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Orchestrator {
-    #[default]
-    Unset,
-    Kubernetes,
-    Local,
-    Fixed,
-}
-
-impl Orchestrator {
-    fn parse(text: &str) -> Result<Self, String> {
-        match text.to_ascii_lowercase().as_str() {
-            "kubernetes" => Ok(Self::Kubernetes),
-            "local" | "process" => Ok(Self::Local),
-            "mock" => Ok(Self::Fixed),
-            "docker" => Err("Docker is not supported: list the containers in MOCK_KUBERNETES_FUNCTIONS, or run \
-                             functions as processes with `slimfaas local up`"
-                .to_owned()),
-            _ => Err("allowed: Kubernetes, Local, Process or Mock".to_owned()),
-        }
-    }
-}
+use crate::{DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
 
 pub(super) const NAMESPACE: &str = "SlimFaas__Namespace";
 pub(super) const ORCHESTRATOR: &str = "SlimFaas__Orchestrator";
 pub(super) const PEER_NODES: &str = "SlimFaas__Peer__Nodes";
 
-/// Stores a parsed value.
-pub(super) fn set<T>(field: &mut T, parsed: Result<T, String>) -> Result<(), String> {
-    *field = parsed?;
-    Ok(())
-}
-
-/// A number that the option's range keeps within its type.
+/// Converts a number that the option's range keeps within `T`.
 fn narrow<T: TryFrom<u64>>(number: u64) -> T {
     T::try_from(number).ok().expect("the option's range fits its type")
 }
 
-/// A size that is not set by default.
+/// Parses a size that is unset by default.
 fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, String> {
     values::bytes(text, &range).map(Some).ok_or_else(|| format!("allowed: {allowed}"))
 }
@@ -129,11 +32,8 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
-pub(super) const MINUTE_MS: u64 = 60_000;
-const HOUR_MS: u64 = 60 * MINUTE_MS;
-pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// In the order of the reference page.
+/// The general options, in the order of the reference page.
 pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[NAMESPACE, "NAMESPACE"],
@@ -160,9 +60,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[ORCHESTRATOR, "SLIMFAAS_ORCHESTRATOR"],
         default: "",
-        doc: "Where functions run: `Kubernetes`; `Local` or `Process`, child processes of the local mode; \
-              `Mock`, the fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` if there is such a list, \
-              else `Kubernetes`.",
+        doc: "Where functions run: `Kubernetes`; `Local` or `Process`, child processes of local mode; `Mock`, the \
+              fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` if there is such a list, else \
+              `Kubernetes`.",
         value: Text("`Kubernetes`, `Local`, `Process`, `Mock`", |draft, text| {
             set(&mut draft.orchestrator, Orchestrator::parse(text))
         }),
@@ -191,7 +91,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Ports", "SLIMFAAS_PORTS"],
         default: "5000",
-        doc: "Ports to listen on; all serve the same. `0` is any free port.",
+        doc: "Ports to listen on; all serve the same routes. `0` is any free port.",
         value: List("ports, separated by commas", |draft, text| {
             set(&mut draft.config.listen.ports, values::ports(text))
         }),
@@ -205,18 +105,18 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Peer__Port"],
         default: "3262",
-        doc: "Port for the traffic between gateways, on the same address as the other ports. All gateways need the \
-              same. Clients need the key to use it.",
-        value: Whole(1..=65_535, |draft, n| draft.config.peer.port = narrow(n)),
+        doc: "Port for the traffic between gateways, on the same address as the other ports. It must be the same on \
+              all gateways. Connections are authenticated with the peer key.",
+        value: Integer(1..=65_535, |draft, n| draft.config.peer.port = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Peer__KeyFile"],
         default: "",
         doc: "A file with the key that all gateways share, such as a mounted Secret: a line of at least 32 random \
               characters (`openssl rand -base64 32`). When not set, gateways on Kubernetes create and share the Secret \
-              `slimfaas-peer`; nodes of `SlimFaas__Peer__Nodes` need the file. Further lines \
-              are older keys, which are accepted, and tried if a peer refuses the first. To rotate keys without downtime, insert the new key before the \
-              old one, and remove the old one when every node has reloaded the file (every 5 seconds).",
+              `slimfaas-peer`; nodes of `SlimFaas__Peer__Nodes` need the file. Further lines are older keys, which are \
+              accepted, and tried if a peer refuses the first. To rotate keys without downtime, insert the new key \
+              before the old one, and remove the old one when every node has reloaded the file (every 5 seconds).",
         value: Text("a file's path", |draft, text| set(&mut draft.config.peer.key_file, Ok(Some(text.into())))),
     },
     EnvOption {
@@ -243,8 +143,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__TrafficThreads"],
         default: "auto",
         doc: "Threads that serve requests, each with its own listener and connections to functions. `auto` is the \
-              number of processors that the process may use. With a container's CPU limit this is the limit rounded \
-              down (at least 1), which avoids throttling.",
+              number of CPUs that the process may use. With a container's CPU limit this is the limit rounded down (at \
+              least 1), which avoids throttling.",
         value: Text("`auto`, or 1 to 1024", |draft, text| {
             set(&mut draft.config.traffic_threads, values::threads(text))
         }),
@@ -252,17 +152,17 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DirectCalls"],
         default: "true",
-        doc: "Whether plain calls of functions are passed on without the general HTTP server, which takes more than \
-              twice the CPU time. `false` helps to find out whether a problem comes from that.",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.direct_calls, values::boolean(text))),
+        doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at less than half the \
+              CPU time. Set it to `false` to rule out the fast path when troubleshooting.",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.fast_path, values::boolean(text))),
     },
     EnvOption {
         names: &["SlimFaas__TrustedProxies"],
         default: "",
         doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. Memory, disk and \
               connections are shared fairly between client addresses. For requests from these proxies, the client is \
-              the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. It never makes \
-              a caller internal.",
+              the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. The header \
+              never makes a caller internal.",
         value: List("IP addresses and networks, separated by commas", |draft, text| {
             set(&mut draft.config.trusted_proxies, values::networks(text))
         }),
@@ -271,9 +171,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],
         default: "",
         doc: "Origins whose pages may call functions and read the responses, as browsers send them, separated by \
-              commas; `*` is any. When not set: `*`, and in the local mode none, so that web pages cannot reach the \
-              programs of a laptop. A page of another origin never has the permissions of the pod whose browser shows it, \
-              unless its origin is listed here (`*` is not enough).",
+              commas; `*` is any. When not set: `*`, and in local mode none, so that web pages cannot reach processes \
+              on a developer's machine. A page of another origin never has the permissions of the pod whose browser \
+              shows it, unless its origin is listed here (`*` is not enough).",
         value: Text("`*`, or origins", |draft, text| set(&mut draft.cors, values::origins(text).map(Some))),
     },
     EnvOption {
@@ -301,9 +201,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__MetricsScraping__ScrapeIntervalMilliseconds"],
         default: "5000",
-        doc: "Interval in which the leader reads the metrics that triggers of `SlimFaas/Scale` use, unless the annotation \
-              names another one.",
-        value: Whole(1000..=300_000, |draft, millis| {
+        doc: "Interval at which the leader scrapes the metrics that triggers of `SlimFaas/Scale` use, unless the \
+              annotation names another one.",
+        value: Integer(1000..=300_000, |draft, millis| {
             draft.config.scrape_interval = Duration::from_millis(millis);
         }),
     },
@@ -322,9 +222,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DrainTimeoutSeconds"],
         default: "30",
-        doc: "How long running requests may take after that before they are aborted. Kubernetes kills a pod 30 seconds \
-              after SIGTERM unless its `terminationGracePeriodSeconds` is longer: it must cover both, and 30 seconds \
-              more for queued requests.",
+        doc: "Time after the drain delay until in-flight requests are aborted. Kubernetes kills a pod 30 seconds after \
+              SIGTERM unless its `terminationGracePeriodSeconds` is longer: it must cover both, and 30 seconds more \
+              for queued requests.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
     },
     EnvOption {
@@ -334,7 +234,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               limit is logged at start. It is lower if the limit of open files (3 for each 8 files) or the container's \
               memory limit (one for each 128 KiB, so 2048 for 256 MiB) requires it. At the limit, the client address \
               with most connections loses some, idle ones first.",
-        value: Whole(1..=1_000_000, |draft, n| draft.config.limits.connections = narrow(n)),
+        value: Integer(1..=1_000_000, |draft, n| draft.config.limits.connections = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Limits__HeadersTimeoutSeconds", "Kestrel__Limits__RequestHeadersTimeout"],
@@ -354,15 +254,15 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Limits__HeaderBytes", "Kestrel__Limits__MaxRequestHeadersTotalSize"],
         default: "64KiB",
-        doc: "All headers of a request together. Twice Kestrel's limit, for tokens and cookies; each connection may \
-              buffer as much.",
+        doc: "Maximum total size of a request's headers. Twice Kestrel's limit, for tokens and cookies; each \
+              connection may buffer as much.",
         // hyper requires a buffer of at least 8 KiB.
         value: Bytes(8 * KIB..=MIB, |draft, n| draft.config.limits.header_bytes = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Limits__BodyBytes", "Kestrel__Limits__MaxRequestBodySize"],
         default: "16GiB",
-        doc: "A request's body. Bodies are streamed and need no memory, so this only stops endless ones.",
+        doc: "Maximum size of a request body. Bodies are streamed and need no memory, so this only stops endless ones.",
         value: Bytes(0..=1024 * TIB, |draft, n| draft.config.limits.body_bytes = n),
     },
     EnvOption {
@@ -375,8 +275,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Limits__BodyRateGraceSeconds", "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod"],
         default: "10",
-        doc: "Grace period at the start of a body before that rate applies: Kestrel's value, enough for a pause of a \
-              mobile network.",
+        doc: "Grace period at the start of a body before the minimum body rate applies: Kestrel's value, enough for a \
+              pause of a mobile network.",
         value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.body_rate_grace = time),
     },
     EnvOption {
@@ -398,10 +298,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Limits__ResponseRateGraceSeconds", "Kestrel__Limits__MinResponseDataRate__GracePeriod"],
         default: "30",
-        doc: "How long a client may read more slowly than that. Kestrel has 5 seconds, plus the time that the pending \
-              bytes need at that rate, which is minutes; 30 cover a phone's change of networks. A client that \
-              disappeared without closing its connection, also one of a quiet WebSocket, is detected within twice this \
-              time.",
+        doc: "Grace period in which a client may read below the minimum response rate. Kestrel has 5 seconds, plus the \
+              time that the pending bytes need at that rate, which is minutes; 30 cover a phone's change of networks. \
+              A client that disappeared without closing its connection, also one of a quiet WebSocket, is detected \
+              within twice this time.",
         value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.response_rate_grace = time),
     },
     EnvOption {
@@ -409,14 +309,14 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "256",
         doc: "Concurrent requests on one HTTP/2 connection. HTTP/2 recommends at least 100; a gRPC client uses one \
               connection for all its calls.",
-        value: Whole(1..=10_000, |draft, n| draft.config.limits.h2_streams = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| draft.config.limits.h2_streams = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Limits__WaitingPerFunction"],
         default: "10000",
         doc: "Requests that wait for one function to wake or for a free slot; further ones get 503 at once. At most \
               half of the effective number of connections, so that one slow function cannot use all of them.",
-        value: Whole(0..=1_000_000, |draft, n| draft.config.limits.waiting_per_function = narrow(n)),
+        value: Integer(0..=1_000_000, |draft, n| draft.config.limits.waiting_per_function = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Limits__SlotTimeoutSeconds"],
@@ -437,12 +337,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "128",
         doc: "Idle connections per pod and traffic thread: as many requests can start at once without connecting. `0` \
               keeps none.",
-        value: Whole(0..=10_000, |draft, n| draft.config.limits.idle_upstream = narrow(n)),
+        value: Integer(0..=10_000, |draft, n| draft.config.limits.idle_upstream = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
         default: "4",
-        doc: "How long these connections are kept. Shorter than the 5 seconds of Node and uvicorn, which could \
+        doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and uvicorn, which could \
               otherwise close one while a request is sent.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.limits.idle_upstream_timeout = time),
     },
@@ -450,21 +350,21 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Store__Directory", "SlimData__Directory", "SLIMDATA_DIRECTORY"],
         default: "",
         doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
-              Kubernetes, a part of the state directory in the local mode, else none, and then asynchronous calls get \
-              503.",
+              Kubernetes, a part of the state directory in local mode, else none, and then asynchronous calls get 503.",
         value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
     },
     EnvOption {
         names: &["SlimFaas__Queue__ElementsPerFunction"],
         default: "1000000",
-        doc: "Unfinished queued requests of one function; beyond it callers get 429. They need disk space, not memory.",
-        value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.function_elements = n),
+        doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. They need disk space, not \
+              memory.",
+        value: Integer(1..=1_000_000_000, |draft, n| draft.config.queue.function_requests = n),
     },
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Stored bytes of one function: headers, bodies and dead letters. Dead letters may use a quarter of it, \
-              and the newest one is always kept. When not set: half of `SlimFaas__Queue__Bytes`. In any case a \
+        doc: "Maximum stored bytes of one function: headers, bodies and dead letters. Dead letters may use a quarter \
+              of it, and the newest one is always kept. When not set: half of `SlimFaas__Queue__Bytes`. In any case a \
               function may not store more than it leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(&mut draft.config.queue.function_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
@@ -473,14 +373,15 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
         default: "4000000",
-        doc: "Queued requests of all functions, including dead letters.",
-        value: Whole(1..=1_000_000_000, |draft, n| draft.config.queue.total_elements = n),
+        doc: "Maximum queued requests of all functions, including dead letters.",
+        value: Integer(1..=1_000_000_000, |draft, n| draft.config.queue.total_requests = n),
     },
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Their bytes. When not set: a quarter of the directory's disk, and at most 8 GiB. A gateway that was \
-              away for long needs the space twice, beside the log and unfinished uploads. All gateways need the same value: the one of the last gateway that started applies.",
+        doc: "Maximum stored bytes of all functions. When not set: a quarter of the directory's disk, and at most 8 \
+              GiB. A gateway that catches up after a long outage needs twice this space, in addition to the log and \
+              unfinished uploads. All gateways need the same value: the one of the last gateway that started applies.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(&mut draft.config.queue.total_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
         }),
@@ -488,9 +389,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__DeadLetters"],
         default: "10000",
-        doc: "Requests of one function that are kept after their last attempt failed; beyond it the oldest are \
+        doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it the oldest are \
               deleted.",
-        value: Whole(0..=1_000_000_000, |draft, n| draft.config.queue.dead_elements = n),
+        value: Integer(0..=1_000_000_000, |draft, n| draft.config.queue.dead_letters = n),
     },
     EnvOption {
         names: &["SlimFaas__Queue__DeadLetterAgeSeconds"],
@@ -501,9 +402,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BodyBytes"],
         default: "1GiB",
-        doc: "The body of an asynchronous call; beyond it callers get 413. Bodies over 192 KiB are streamed to files \
-              on every gateway and need no memory. `SlimFaas__Limits__BodyBytes` applies too, and no body may be \
-              larger than all bytes that a function may store.",
+        doc: "Maximum body size of an asynchronous call; beyond it callers get 413. Bodies over 192 KiB are streamed \
+              to files on every gateway and need no memory. `SlimFaas__Limits__BodyBytes` applies too, and no body may \
+              be larger than all bytes that a function may store.",
         value: Bytes(192 * KIB..=1024 * TIB, |draft, n| draft.config.queue.body_bytes = n),
     },
     EnvOption {
@@ -524,8 +425,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__ViewerTokenFile"],
         default: "",
-        doc: "The same for a token with which people see everything on the dashboard except for logs and the content of \
-              queued requests, and change nothing.",
+        doc: "A file with a read-only token, in the format of `SlimFaas__AdminTokenFile`. The token grants access to \
+              everything on the dashboard except logs and the content of queued requests.",
         value: Text("a file's path", |draft, text| set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))),
     },
     EnvOption {
@@ -539,10 +440,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Dashboard__Port"],
         default: "",
-        doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions have another origin. When \
-              not set: 5001, in the local mode 30019, or any free one if that is in use.",
+        doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions have another origin. \
+              When not set: 5001, in local mode 30019, or any free one if that is in use.",
         value: Text("0 to 65535", |draft, text| {
-            let port = values::whole(text, &(0..=65_535)).ok_or("allowed: 0 (any free port) to 65535")?;
+            let port = values::integer(text, &(0..=65_535)).ok_or("allowed: 0 (any free port) to 65535")?;
             draft.config.dashboard.port = Some(narrow(port));
             Ok(())
         }),
@@ -550,8 +451,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Dashboard__Access"],
         default: "Token",
-        doc: "`Everyone`: the dashboard's port needs no token and makes everybody an administrator. Only for a port that \
-              nothing but an authenticating proxy can reach.",
+        doc: "`Everyone`: the dashboard's port needs no token and grants administrator access to every client. Use it \
+              only if the port is reachable solely through an authenticating proxy.",
         value: Text("`Token`, `Everyone`", |draft, text| {
             draft.config.dashboard.access = match text.to_ascii_lowercase().as_str() {
                 "token" => DashboardAccess::Token,
@@ -565,21 +466,22 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__StatusStream__MaxSseClients"],
         default: "100",
         doc: "Concurrent readers of `/status-functions-stream`; further ones get 429. `0` is 10,000.",
-        value: Whole(0..=10_000, |draft, n| {
+        value: Integer(0..=10_000, |draft, n| {
             draft.config.dashboard.viewers = if n == 0 { 10_000 } else { narrow(n) };
         }),
     },
     EnvOption {
         names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
         default: "1000",
-        doc: "The time between two messages of that stream.",
-        value: Whole(100..=60_000, |draft, n| draft.config.dashboard.interval = Duration::from_millis(n)),
+        doc: "Interval between messages of `/status-functions-stream`.",
+        value: Integer(100..=60_000, |draft, n| draft.config.dashboard.interval = Duration::from_millis(n)),
     },
     EnvOption {
         names: &["SlimFaas__Log__Filter", "RUST_LOG"],
         default: "info,openraft=off",
-        doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`. `openraft` logs each attempt \
-              to reach an unavailable node; the gateway logs what matters of it.",
+        doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; `slimfaas` covers all of the \
+              gateway. `openraft` logs each attempt \
+              to reach an unavailable node; the gateway logs the relevant events itself.",
         value: Text("`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`", |draft, text| {
             let filter = tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
             let invalid = |_error| "allowed: a level, or part=level, separated by commas".to_owned();
@@ -589,7 +491,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Log__Format"],
         default: "text",
-        doc: "`text` is for people, `json` for log collectors.",
+        doc: "Log format: human-readable `text`, or `json` for log collectors.",
         value: Text("`text`, `json`", |draft, text| {
             draft.config.log.format = match text.to_ascii_lowercase().as_str() {
                 "text" => LogFormat::Text,
@@ -602,7 +504,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["NO_COLOR"],
         default: "",
-        doc: "Any value: no colors, also on a terminal (no-color.org).",
+        doc: "Any value disables colors, even on a terminal (no-color.org).",
         value: Text("any", |draft, text| set(&mut draft.config.log.no_color, Ok(!text.is_empty()))),
     },
     EnvOption {
@@ -618,36 +520,36 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Events__AtOnce"],
         default: "1024",
-        doc: "Events that are being delivered; beyond it publishers get 429. Each may need \
+        doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
               `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 events.",
-        value: Whole(1..=100_000, |draft, n| draft.config.events.at_once = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| draft.config.events.at_once = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Events__Deliveries"],
         default: "1024",
         doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may need a file descriptor \
               and 128 KiB.",
-        value: Whole(1..=100_000, |draft, n| draft.config.events.deliveries = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| draft.config.events.deliveries = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Events__BodyBytes"],
         default: "500MiB",
-        doc: "An event's body; beyond it publishers get 413. It is kept until its last delivery has ended. \
-              `SlimFaas__Limits__BodyBytes` applies too.",
+        doc: "Maximum size of an event body; beyond it publishers get 413. It is kept until its last delivery has \
+              ended. `SlimFaas__Limits__BodyBytes` applies too.",
         value: Bytes(0..=TIB, |draft, n| draft.config.events.body_bytes = n),
     },
     EnvOption {
         names: &["SlimFaas__Events__MemoryBytes"],
         default: "64KiB",
-        doc: "Larger bodies are kept in files: in the store's directory, or without a store in the system's temporary \
-              directory.",
+        doc: "Maximum size of an event body that is kept in memory. Larger bodies are kept in files: in the store's \
+              directory, or without a store in the system's temporary directory.",
         value: Bytes(0..=GIB, |draft, n| draft.config.events.memory_bytes = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Events__FileBytes"],
         default: "",
-        doc: "All these files together; beyond it publishers get 429. A client may not use more than it leaves free \
-              for others. When not set: half of the disk, and at most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` \
+        doc: "Disk budget for event bodies; beyond it publishers get 429. A client may not use more than it leaves \
+              free for others. When not set: half of the disk, and at most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` \
               applies too: below it publishers get 507.",
         value: Text(FILE_BYTES, |draft, text| {
             set(&mut draft.config.events.file_bytes, size(text, 0..=1024 * TIB, FILE_BYTES))
@@ -656,7 +558,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Events__StructuredBytes"],
         default: "16MiB",
-        doc: "The body of a structured CloudEvent, or of a batch, which has to be parsed; beyond it publishers get \
+        doc: "Maximum size of a structured CloudEvent, or of a batch, which has to be parsed; beyond it publishers get \
               413.",
         value: Bytes(KIB..=GIB, |draft, n| draft.config.events.structured_bytes = n),
     },
@@ -664,8 +566,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__JobsConfiguration", jobs::KEY],
         default: "",
         doc: "Jobs and their schedules ([jobs.md](jobs.md)): \
-              `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The format of the first versions \
-              is accepted too.",
+              `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The legacy format is accepted too.",
         value: Text("JSON", |draft, text| {
             let (configuration, warnings) = jobs::parse(text)?;
             draft.config.jobs_configuration = configuration;
@@ -676,32 +577,32 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Jobs__RequestBytes"],
         default: "64KiB",
-        doc: "The body of a request for a run or a schedule; beyond it callers get 413. It is stored in the log of \
-              every gateway, so large input belongs where the run can download it.",
+        doc: "Maximum body size of a request for a run or a schedule; beyond it callers get 413. It is stored in the \
+              log of every gateway, so large input belongs where the run can download it.",
         value: Bytes(KIB..=128 * KIB, |draft, n| draft.config.jobs.request_bytes = n),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__WaitingPerJob"],
         default: "1000",
         doc: "Runs of one job that wait for a slot; beyond it callers get 429.",
-        value: Whole(1..=100_000, |draft, n| draft.config.jobs.waiting_per_job = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| draft.config.jobs.waiting_per_job = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__Waiting"],
         default: "10000",
-        doc: "Waiting runs of all jobs. Each needs some hundred bytes of memory on every gateway.",
-        value: Whole(1..=100_000, |draft, n| draft.config.jobs.waiting = narrow(n)),
+        doc: "Waiting runs of all jobs. Each needs a few hundred bytes of memory on every gateway.",
+        value: Integer(1..=100_000, |draft, n| draft.config.jobs.waiting = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__SchedulesPerJob"],
         default: "100",
         doc: "Schedules of one job that were created over HTTP; beyond it callers get 429.",
-        value: Whole(1..=10_000, |draft, n| draft.config.jobs.schedules_per_job = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| draft.config.jobs.schedules_per_job = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__Schedules"],
         default: "1000",
         doc: "Schedules of all jobs that were created over HTTP.",
-        value: Whole(1..=10_000, |draft, n| draft.config.jobs.schedules = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| draft.config.jobs.schedules = narrow(n)),
     },
 ];

@@ -1,14 +1,14 @@
-//! Options of telemetry: the names of the OpenTelemetry specification, and those of the original.
+//! Telemetry options, with the names of the OpenTelemetry specification and of SlimFaas (.NET).
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use http::Uri;
 use http::uri::PathAndQuery;
 use slimfaas_model::problem::Problem;
 
-use super::options::OptionValue::{List, Text, Whole};
-use super::options::{ConfigDraft, DAY_MS, EnvOption, MINUTE_MS, set};
+use super::draft::{ConfigDraft, OtlpDraft, SamplerName, TargetDraft};
+use super::schema::OptionValue::{Integer, List, Text};
+use super::schema::{DAY_MS, EnvOption, MINUTE_MS, set};
 use super::values;
 use crate::annotations::lists::entries;
 use crate::otlp::{Otlp, OtlpProtocol, OtlpTarget, TraceSampler};
@@ -23,40 +23,6 @@ const PAIRS: &str = "`name=value`, separated by commas";
 const TIMEOUT: &str = "1 to 3600000 milliseconds";
 const EXPORTERS: &str = "`otlp`, `none`";
 
-/// The options as they are given, before those of all signals and of single ones are put together.
-#[derive(Default)]
-pub(super) struct OtlpDraft {
-    is_enabled: Option<bool>,
-    is_disabled: bool,
-    /// Of the original, which means gRPC.
-    original_endpoint: Option<Uri>,
-    service_name: Option<String>,
-    sampler: Option<SamplerName>,
-    ratio: Option<f64>,
-    all: TargetDraft,
-    traces: TargetDraft,
-    metrics: TargetDraft,
-    logs: TargetDraft,
-}
-
-#[derive(Default)]
-struct TargetDraft {
-    endpoint: Option<Uri>,
-    protocol: Option<OtlpProtocol>,
-    headers: Option<Vec<(String, String)>>,
-    timeout: Option<Duration>,
-    certificate: Option<PathBuf>,
-    /// `OTEL_…_EXPORTER=none`
-    is_off: bool,
-}
-
-#[derive(Clone, Copy)]
-struct SamplerName {
-    /// `None`: that of `OTEL_TRACES_SAMPLER_ARG`.
-    ratio: Option<f64>,
-    follows_caller: bool,
-}
-
 pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OpenTelemetry__Enable"],
@@ -68,7 +34,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_SDK_DISABLED"],
         default: "false",
-        doc: "`true`: nothing is exported, whatever the other options say.",
+        doc: "`true`: nothing is exported, regardless of the other options.",
         value: Text("`true`, `false`", |draft, text| set(&mut draft.otlp.is_disabled, values::boolean(text))),
     },
     EnvOption {
@@ -76,7 +42,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "A collector that takes OTLP over gRPC, for all signals. Takes precedence over \
               `OTEL_EXPORTER_OTLP_ENDPOINT`.",
-        value: Text(URL, |draft, text| set(&mut draft.otlp.original_endpoint, endpoint(text))),
+        value: Text(URL, |draft, text| set(&mut draft.otlp.dotnet_endpoint, endpoint(text))),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_ENDPOINT"],
@@ -88,7 +54,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_PROTOCOL"],
         default: "",
-        doc: "When not set: `grpc` for port 4317 and for `OpenTelemetry__Endpoint`, else `http/protobuf`.",
+        doc: "The OTLP transport. When not set: `grpc` for port 4317 and for `OpenTelemetry__Endpoint`, else \
+              `http/protobuf`.",
         value: Text(PROTOCOLS, |draft, text| set(&mut draft.otlp.all.protocol, protocol(text))),
     },
     EnvOption {
@@ -103,14 +70,13 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_TIMEOUT"],
         default: "10000",
-        doc: "How long one export may take, in milliseconds. A failed one is repeated after 1 to 30 seconds.",
+        doc: "Timeout of one export, in milliseconds. A failed export is retried after 1 to 30 seconds.",
         value: Text(TIMEOUT, |draft, text| set(&mut draft.otlp.all.timeout, timeout(text))),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_CERTIFICATE"],
         default: "",
-        doc: "A PEM file with the authorities that may have signed the collector's certificate. When not set: those of \
-              the system.",
+        doc: "A PEM file with the CA certificates that verify the collector. When not set: the system's CA store.",
         value: Text("a file's path", |draft, text| set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))),
     },
     EnvOption {
@@ -129,13 +95,13 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         names: &["OTEL_METRIC_EXPORT_INTERVAL"],
         default: "60000",
         doc: "Milliseconds between two exports of metrics.",
-        value: Whole(100..=DAY_MS, |draft, ms| draft.config.otlp.metric_interval = Duration::from_millis(ms)),
+        value: Integer(100..=DAY_MS, |draft, ms| draft.config.otlp.metric_interval = Duration::from_millis(ms)),
     },
     EnvOption {
         names: &["OTEL_TRACES_SAMPLER"],
         default: "",
-        doc: "Which traces are recorded. When not set: as callers say, else up to 100 new ones per second and gateway, \
-              and 1 % beyond that. Cold starts and errors are always recorded, up to 50 per second.",
+        doc: "The trace sampler. When not set: the caller's sampling decision, else up to 100 new traces per second \
+              and gateway, and 1 % beyond that. Cold starts and errors are always recorded, up to 50 per second.",
         value: Text(SAMPLERS, |draft, text| set(&mut draft.otlp.sampler, sampler(text).map(Some))),
     },
     EnvOption {
@@ -158,7 +124,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     },
 ];
 
-/// The options of one signal, which take precedence over those of all.
+/// Declares the options of one signal, which take precedence over the common ones.
 macro_rules! signal_options {
     ($signal:ident, $name:literal) => {
         &[
@@ -228,7 +194,7 @@ fn sampler(text: &str) -> Result<SamplerName, String> {
     Ok(SamplerName { ratio, follows_caller })
 }
 
-/// Whether the signal is off.
+/// Returns whether the signal is off.
 fn exporter(text: &str) -> Result<bool, String> {
     match text {
         "otlp" => Ok(false),
@@ -237,7 +203,7 @@ fn exporter(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Without `user:password@`, which is not used, and would be logged.
+/// Parses a collector URL and strips `user:password@`, which is unused and would be logged.
 fn endpoint(text: &str) -> Result<Option<Uri>, String> {
     let url = || {
         let mut parts = text.parse::<Uri>().ok()?.into_parts();
@@ -258,11 +224,11 @@ fn protocol(text: &str) -> Result<Option<OtlpProtocol>, String> {
 }
 
 fn timeout(text: &str) -> Result<Option<Duration>, String> {
-    let ms = values::whole(text, &(1..=60 * MINUTE_MS));
+    let ms = values::integer(text, &(1..=60 * MINUTE_MS));
     ms.map(|ms| Some(Duration::from_millis(ms))).ok_or_else(|| format!("allowed: {TIMEOUT}"))
 }
 
-/// Only warns, since the message about an invalid value would contain it, and it may be a secret.
+/// Parses headers. An invalid value is only a warning, because an error would quote it and it may be secret.
 fn valid_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Option<Vec<(String, String)>> {
     let warn = |reason| draft.warnings.push(Problem::new(name, format!("ignored; {reason}")));
     headers(text).map_err(warn).ok()
@@ -276,7 +242,7 @@ fn headers(text: &str) -> Result<Vec<(String, String)>, String> {
     if headers.iter().all(is_header) { Ok(headers) } else { Err(format!("allowed: headers as {PAIRS}")) }
 }
 
-/// `name=value,name=value`, with percent-encoded values (W3C Baggage).
+/// Parses `name=value,name=value`, with percent-encoded values (W3C Baggage).
 fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
     let pair = |entry: &str| {
         let (name, value) = entry.split_once('=').filter(|(name, _)| !name.trim().is_empty())?;
@@ -295,7 +261,7 @@ fn percent_decoded(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Puts the options together.
+/// Merges the raw options into the configuration.
 pub(super) fn finish(draft: &mut ConfigDraft) {
     let given = std::mem::take(&mut draft.otlp);
     let Otlp { traces, metrics, logs, sampler, service_name, resource, .. } = &mut draft.config.otlp;
@@ -311,19 +277,19 @@ pub(super) fn finish(draft: &mut ConfigDraft) {
 }
 
 impl OtlpDraft {
-    /// `None`: the signal is not exported.
+    /// Returns the target of one signal, or `None` if the signal is not exported.
     fn target(&self, own: &TargetDraft, path: &str) -> Option<OtlpTarget> {
         if self.is_disabled || self.is_enabled == Some(false) || own.is_off {
             return None;
         }
         let all = &self.all;
-        let common = self.original_endpoint.as_ref().or(all.endpoint.as_ref());
+        let common = self.dotnet_endpoint.as_ref().or(all.endpoint.as_ref());
         let given = own.endpoint.as_ref().or(common);
         if given.is_none() && self.is_enabled.is_none() {
             return None;
         }
-        let is_original = own.endpoint.is_none() && self.original_endpoint.is_some();
-        let is_grpc = is_original || given.is_some_and(|url| url.port_u16() == Some(GRPC_PORT));
+        let is_dotnet = own.endpoint.is_none() && self.dotnet_endpoint.is_some();
+        let is_grpc = is_dotnet || given.is_some_and(|url| url.port_u16() == Some(GRPC_PORT));
         let by_default = if is_grpc { OtlpProtocol::Grpc } else { OtlpProtocol::HttpProtobuf };
         let protocol = own.protocol.or(all.protocol).unwrap_or(by_default);
         let url = match (given, protocol) {
@@ -360,7 +326,7 @@ mod tests {
         super::super::load(vars).expect("valid").config.otlp
     }
 
-    /// The URLs of traces, metrics and logs.
+    /// Checks the URLs of traces, metrics and logs.
     #[track_caller]
     fn check(pairs: &[(&str, &str)], expected: [Option<(&str, OtlpProtocol)>; 3]) {
         let Otlp { traces, metrics, logs, .. } = load(pairs);

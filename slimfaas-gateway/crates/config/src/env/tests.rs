@@ -5,7 +5,7 @@ use super::*;
 use crate::jobs::JobsConfiguration;
 use crate::otlp::{Otlp, TraceSampler};
 use crate::{
-    CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log, LogFormat, PeerPort,
+    CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log, LogFormat, PeerConfig,
     QueueLimits,
 };
 
@@ -67,7 +67,7 @@ fn the_defaults() {
         cluster: ClusterSource::Kubernetes,
         listen: Listen { address: "::".parse().expect("an address"), ports: vec![5000] },
         traffic_threads: std::thread::available_parallelism().expect("known here").get(),
-        direct_calls: true,
+        fast_path: true,
         trusted_proxies: vec![],
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
@@ -76,11 +76,11 @@ fn the_defaults() {
         scrape_interval: Duration::from_secs(5),
         store_directory: Some("/var/lib/slimfaas".into()),
         queue: QueueLimits {
-            function_elements: 1_000_000,
+            function_requests: 1_000_000,
             function_bytes: None,
-            total_elements: 4_000_000,
+            total_requests: 4_000_000,
             total_bytes: None,
-            dead_elements: 10_000,
+            dead_letters: 10_000,
             dead_age: Duration::from_secs(7 * 24 * 3600),
             body_bytes: 1 << 30,
             disk_reserve: 256 << 20,
@@ -113,7 +113,7 @@ fn the_defaults() {
         },
         limits: default_limits(),
         log: Log { filter: "info,openraft=off".into(), format: LogFormat::Text, no_color: false },
-        peer: PeerPort { port: 3262, key_file: None, nodes: vec![] },
+        peer: PeerConfig { port: 3262, key_file: None, nodes: vec![] },
         identity_salt_file: None,
         otlp: Otlp {
             service_name: "slimfaas".into(),
@@ -129,7 +129,7 @@ fn the_defaults() {
     assert_eq!(load([]), Ok(Loaded { config: expected, warnings: vec![] }));
 }
 
-/// None has its default.
+/// Returns limits that all differ from their defaults.
 fn other_limits() -> Limits {
     let second = Duration::from_secs(1);
     Limits {
@@ -164,7 +164,7 @@ fn every_field_has_an_option() {
         cluster: ClusterSource::Local,
         listen: Listen { address: "127.0.0.1".parse().expect("an address"), ports: vec![1] },
         traffic_threads: 99,
-        direct_calls: false,
+        fast_path: false,
         // Nothing by default.
         trusted_proxies: vec![],
         cors: CorsOrigins::Listed(vec![]),
@@ -175,12 +175,12 @@ fn every_field_has_an_option() {
         scrape_interval: second,
         store_directory: None,
         queue: QueueLimits {
-            function_elements: 1,
+            function_requests: 1,
             // Nothing by default.
             function_bytes: None,
-            total_elements: 1,
+            total_requests: 1,
             total_bytes: None,
-            dead_elements: 1,
+            dead_letters: 1,
             dead_age: second,
             body_bytes: 1,
             disk_reserve: 1,
@@ -211,7 +211,7 @@ fn every_field_has_an_option() {
         limits: other_limits(),
         log: Log { filter: "x".into(), format: LogFormat::Json, no_color: false },
         // Neither key nor nodes by default, so that there is nothing to replace.
-        peer: PeerPort { port: 1, key_file: None, nodes: vec![] },
+        peer: PeerConfig { port: 1, key_file: None, nodes: vec![] },
         identity_salt_file: None,
         otlp: Otlp {
             service_name: "x".into(),
@@ -329,12 +329,12 @@ fn reports_every_problem_at_once() {
     );
 }
 
-/// The ends of every range are accepted, what is just beyond is not, and no range is wider than its field's type.
+/// Both bounds of every range are accepted and fit the field's type; values just outside are rejected.
 #[test]
 fn ranges_hold_at_both_ends() {
     for option in all_options() {
         let (range, show): (_, fn(u64) -> String) = match &option.value {
-            OptionValue::Whole(range, _) | OptionValue::Bytes(range, _) => (range, |n| n.to_string()),
+            OptionValue::Integer(range, _) | OptionValue::Bytes(range, _) => (range, |n| n.to_string()),
             OptionValue::Seconds(range, _) => (range, values::show_seconds),
             OptionValue::Text(..) | OptionValue::List(..) => continue,
         };
@@ -348,7 +348,7 @@ fn ranges_hold_at_both_ends() {
 }
 
 #[test]
-fn which_cluster() {
+fn selects_the_orchestrator() {
     const LIST: &str = r#"{"Functions":[{"Name":"a","Url":"http://a:5000"}]}"#;
     let becomes = |config: &mut Config, cluster| {
         config.cluster = cluster;
@@ -478,7 +478,7 @@ fn warns_about_options_without_effect() {
 }
 
 #[test]
-fn no_name_is_there_twice() {
+fn option_names_are_unique() {
     let mut seen = BTreeSet::new();
     for name in all_options()
         .flat_map(|option| option.names.iter().copied())
@@ -489,7 +489,7 @@ fn no_name_is_there_twice() {
 }
 
 #[test]
-fn what_is_not_text_is_a_problem_only_where_it_matters() {
+fn reports_invalid_utf8_only_for_known_options() {
     let bad = || OsString::from_vec(vec![b'a', 0xff]);
     let (texts, problems) = decode([
         ("SLIMFAAS_PORTS".into(), bad()),

@@ -2,7 +2,7 @@
 
 pub(super) struct UnusedOptions {
     pub(super) why: &'static str,
-    /// Separated by spaces.
+    /// Option names, separated by spaces.
     names: &'static str,
 }
 

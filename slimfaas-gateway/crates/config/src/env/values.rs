@@ -11,19 +11,19 @@ use slimfaas_model::network::IpNetwork;
 use crate::annotations::lists::entries;
 use crate::{CorsOrigins, PeerNode};
 
-/// Listeners per core; each is a socket and a task.
+/// Maximum listeners per core; each is a socket and a task.
 const PORTS_MAX: usize = 64;
 
-/// With more nodes, Raft waits for more disks.
+/// Maximum number of gateways. A larger Raft quorum waits for more disks.
 const NODES_MAX: usize = 9;
 
-pub(super) fn whole(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
+pub(super) fn integer(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
     text.parse().ok().filter(|number| range.contains(number))
 }
 
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
-/// `65536`, `64KiB`, `64 KiB`.
+/// Parses a size such as `65536`, `64KiB` or `64 KiB`.
 pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
     for (unit, shift) in UNITS {
         if let Some(number) = text.strip_suffix(unit) {
@@ -31,16 +31,16 @@ pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
             return range.contains(&bytes).then_some(bytes);
         }
     }
-    whole(text, range)
+    integer(text, range)
 }
 
-/// In the largest unit without a remainder.
+/// Formats a size in the largest unit that divides it.
 pub(super) fn show_bytes(bytes: u64) -> String {
     let unit = UNITS.iter().rev().find(|(_, shift)| bytes != 0 && bytes.is_multiple_of(1 << shift));
     unit.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
-/// Seconds with at most three decimals, or a .NET time span; within `range` of milliseconds.
+/// Parses seconds with at most three decimals, or a .NET time span. `range` is in milliseconds.
 pub(super) fn duration(text: &str, range: &RangeInclusive<u64>) -> Option<Duration> {
     let millis = if text.contains(':') { time_span(text)? } else { decimal_millis(text)? };
     range.contains(&millis).then(|| Duration::from_millis(millis))
@@ -65,7 +65,7 @@ fn decimal_millis(text: &str) -> Option<u64> {
     digits(seconds)?.checked_mul(1000)?.checked_add(millis)
 }
 
-/// `hh:mm`, `hh:mm:ss`, `d.hh:mm:ss`, `hh:mm:ss.fff`.
+/// Parses `hh:mm`, `hh:mm:ss`, `d.hh:mm:ss` or `hh:mm:ss.fff` to milliseconds.
 fn time_span(text: &str) -> Option<u64> {
     let (day_hour, rest) = text.split_once(':')?;
     let (days, hours) = match day_hour.split_once('.') {
@@ -121,7 +121,7 @@ pub(super) fn ports(text: &str) -> Result<Vec<u16>, String> {
     Ok(ports)
 }
 
-/// `name=host:port,…`; a host is an address or a name.
+/// Parses `name=host:port,…`; a host is an address or a name.
 pub(super) fn nodes(text: &str) -> Result<Vec<PeerNode>, String> {
     let mut nodes: Vec<PeerNode> = Vec::new();
     for item in entries(text) {
@@ -150,12 +150,17 @@ fn host_and_port(text: &str) -> Option<Address> {
     is_name.then(|| Address::Host(host.into(), port))
 }
 
-/// Addresses and networks, separated by commas.
+/// Parses comma-separated IP addresses and networks.
 pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, String> {
     let items = entries(text);
     items.map(|item| item.parse().map_err(|error| format!("{item:?} {error}"))).collect()
 }
 
+/// Parses `*` or comma-separated CORS origins.
+///
+/// # Errors
+///
+/// Fails if the list is empty or an entry is not an HTTP or HTTPS origin.
 pub fn origins(text: &str) -> Result<CorsOrigins, String> {
     let mut origins = Vec::new();
     for item in entries(text) {
@@ -177,7 +182,11 @@ pub fn origins(text: &str) -> Result<CorsOrigins, String> {
     Ok(CorsOrigins::Listed(origins))
 }
 
-/// Names without port, as `Host` has them.
+/// Parses comma-separated host names to lower case.
+///
+/// # Errors
+///
+/// Fails if an entry is not a host name, for example because it has a scheme or a port.
 pub fn hosts(text: &str) -> Result<Vec<String>, String> {
     let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let read = |name: &str| {
@@ -188,7 +197,7 @@ pub fn hosts(text: &str) -> Result<Vec<String>, String> {
     entries(text).map(read).collect()
 }
 
-/// A Kubernetes namespace name (an RFC 1123 label).
+/// Parses a Kubernetes namespace name (an RFC 1123 label).
 pub(super) fn namespace(text: &str) -> Result<String, String> {
     let is_label = matches!(text.len(), 1..=63)
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -201,12 +210,12 @@ pub(super) fn namespace(text: &str) -> Result<String, String> {
     }
 }
 
-/// `auto` considers processor affinity and the cgroup's CPU quota.
+/// Parses a thread count. `auto` considers CPU affinity and the cgroup's CPU quota.
 pub(super) fn threads(text: &str) -> Result<usize, String> {
     if text.eq_ignore_ascii_case("auto") {
         return Ok(std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
     }
-    whole(text, &(1..=1024))
+    integer(text, &(1..=1024))
         .and_then(|number| usize::try_from(number).ok())
         .ok_or_else(|| "allowed: auto, or a whole number from 1 to 1024".to_owned())
 }

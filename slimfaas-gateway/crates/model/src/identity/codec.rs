@@ -10,20 +10,24 @@ use slimfaas_ebpf::siphash::SipHasher;
 use super::table::IdentityPolicy;
 
 const VERSION: u32 = 1;
-/// Guarded ports of all workloads.
+/// Maximum number of guarded ports across all workloads.
 const GUARDED_MAX: u32 = KNOWN_MAX;
 
+/// The reason why an encoded policy was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyDecodeError {
+    /// The policy has this unsupported format version.
     #[error("unsupported policy version {0}, expected 1: gateways and agents must run the same release")]
     Version(u32),
+    /// The input does not match its record counts, or a port is out of range.
     #[error("the policy is truncated, or has trailing data")]
     Length,
+    /// A record count exceeds the capacity of its eBPF map.
     #[error("the policy exceeds the capacity of the kernel's maps")]
     TooMany,
 }
 
-/// Equal policies have equal encodings.
+/// Encodes a policy. Equal policies have equal encodings.
 pub fn encode(policy: &IdentityPolicy) -> Vec<u8> {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let counts = [policy.known.len(), policy.guarded.len(), policy.exclusions.len()].map(count);
@@ -34,12 +38,18 @@ pub fn encode(policy: &IdentityPolicy) -> Vec<u8> {
     words.flat_map(u32::to_le_bytes).collect()
 }
 
+/// Hashes an encoded policy for change detection. The hash is not keyed.
 pub fn digest(encoded: &[u8]) -> [u8; 8] {
     let mut hasher = SipHasher::new(Key { k0: 0, k1: 0 });
     hasher.write(encoded);
     hasher.finish().to_le_bytes()
 }
 
+/// Decodes a policy.
+///
+/// # Errors
+///
+/// Fails if the version is unsupported, the input is malformed, or the policy does not fit the eBPF maps.
 pub fn decode(mut bytes: &[u8]) -> Result<IdentityPolicy, PolicyDecodeError> {
     let mut next = || bytes.try_get_u32_le().map_err(|_short| PolicyDecodeError::Length);
     let version = next()?;

@@ -1,23 +1,28 @@
-//! Parses the secrets of identity: the salt of identities and the keys of tags.
+//! Parses the secrets of workload identity: the identity salt and the keys that sign tags.
 
 use slimfaas_ebpf::contract::{Key, TagKeys};
 
-/// 16 bytes, as `openssl rand -hex 16` prints them.
+/// Hexadecimal digits in a 16-byte key, as `openssl rand -hex 16` prints it.
 const DIGITS: usize = 32;
 
+/// The text is not a 128-bit key in hexadecimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not 32 hexadecimal digits; `openssl rand -hex 16` generates them")]
-pub struct KeyFormError;
+pub struct KeyFormatError;
 
-/// Parses 32 hexadecimal digits; surrounding blanks are ignored.
-pub fn parse(text: &str) -> Result<Key, KeyFormError> {
+/// Parses a key, ignoring surrounding whitespace.
+///
+/// # Errors
+///
+/// Fails unless the text is 32 hexadecimal digits.
+pub fn parse(text: &str) -> Result<Key, KeyFormatError> {
     let digits = text.trim();
     let is_valid = digits.len() == DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let number = u128::from_str_radix(digits, 16).ok().filter(|_| is_valid).ok_or(KeyFormError)?;
+    let number = u128::from_str_radix(digits, 16).ok().filter(|_| is_valid).ok_or(KeyFormatError)?;
     Ok(Key::from_secret(number.to_be_bytes()))
 }
 
-/// Combines the keys that exist.
+/// Packs the configured keys into the layout of the eBPF map.
 pub fn tag_keys(current: Option<Key>, next: Option<Key>, previous: Option<Key>) -> TagKeys {
     let bit = |key: Option<Key>, bit: u32| if key.is_some() { bit } else { 0 };
     TagKeys {
@@ -41,15 +46,15 @@ mod tests {
     fn parses_hexadecimal_keys() {
         let bytes: [u8; 16] = std::array::from_fn(|i| u8::try_from(i * 17).expect("at most 255"));
         let key = Key::from_secret(bytes);
-        let check = |text: &str, expected: Result<Key, KeyFormError>| assert_eq!(parse(text), expected, "{text:?}");
+        let check = |text: &str, expected: Result<Key, KeyFormatError>| assert_eq!(parse(text), expected, "{text:?}");
         check("00112233445566778899aabbccddeeff", Ok(key));
         check(" 00112233445566778899AABBCCDDEEFF\n", Ok(key));
-        check("", Err(KeyFormError));
-        check("00112233445566778899aabbccddeef", Err(KeyFormError));
-        check("00112233445566778899aabbccddeeff0", Err(KeyFormError));
-        check("00112233445566778899aabbccddeefg", Err(KeyFormError));
-        check("+0112233445566778899aabbccddeeff", Err(KeyFormError));
-        check("é112233445566778899aabbccddeeff", Err(KeyFormError));
+        check("", Err(KeyFormatError));
+        check("00112233445566778899aabbccddeef", Err(KeyFormatError));
+        check("00112233445566778899aabbccddeeff0", Err(KeyFormatError));
+        check("00112233445566778899aabbccddeefg", Err(KeyFormatError));
+        check("+0112233445566778899aabbccddeeff", Err(KeyFormatError));
+        check("é112233445566778899aabbccddeeff", Err(KeyFormatError));
     }
 
     #[test]

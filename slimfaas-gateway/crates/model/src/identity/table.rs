@@ -10,29 +10,38 @@ use slimfaas_ebpf::identity::{identity_of, namespace_of};
 use crate::caller::Caller;
 use crate::function::FunctionId;
 
-/// An owner of pods.
+/// A workload that owns pods, with its access rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityWorkload {
+    /// Namespace and name of the workload.
     pub id: FunctionId,
+    /// Kubernetes kind, such as `Deployment`.
     pub kind: Arc<str>,
-    /// How the gateway treats its calls.
+    /// Caller that the gateway attributes the workload's requests to.
     pub caller: Caller,
+    /// Flags of the workload's identity, such as untrusted.
     pub flags: IdentityFlags,
+    /// Access rules of the guarded ports, by port number.
     pub guarded: BTreeMap<u16, GuardFlags>,
     /// Names of workloads in its namespace that may not call it.
     pub excludes: BTreeSet<String>,
 }
 
+/// The access policy that node agents load into the eBPF maps.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct IdentityPolicy {
+    /// Namespace and flags of each known identity.
     pub known: BTreeMap<Identity, IdentityEntry>,
+    /// Access rules by destination identity and port.
     pub guarded: BTreeMap<(Identity, u16), GuardFlags>,
+    /// Pairs of a function and a caller that the function excludes.
     pub exclusions: BTreeSet<ExclusionKey>,
 }
 
-/// The policy, with what the gateway itself needs.
+/// The identity policy, plus the gateway's mapping from identities to callers.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct IdentityTable {
+    /// Policy that is sent to the node agents.
     pub policy: IdentityPolicy,
     callers: BTreeMap<Identity, Caller>,
     /// Pairs of workloads or namespaces whose hashes collide.
@@ -40,7 +49,7 @@ pub struct IdentityTable {
 }
 
 impl IdentityTable {
-    /// Entries with the same namespace, kind and name are one workload.
+    /// Builds the table. Entries with the same namespace, kind and name are one workload.
     pub fn new(salt: Key, workloads: &[IdentityWorkload]) -> Self {
         let mut table = Self::default();
         let contested_namespaces = table.number_namespaces(salt, workloads);
@@ -95,11 +104,11 @@ impl IdentityTable {
         contested
     }
 
-    /// The caller with this identity; `Outside` if it is unknown or contested.
+    /// Returns the caller with this identity, or `Outside` if the identity is unknown or contested.
     pub fn caller(&self, identity: Identity) -> Caller {
         let entry = self.policy.known.get(&identity);
-        let believed = entry.is_some_and(|entry| !entry.flags.has(IdentityFlags::CONTESTED));
-        let caller = self.callers.get(&identity).filter(|_| believed);
+        let is_trusted = entry.is_some_and(|entry| !entry.flags.has(IdentityFlags::CONTESTED));
+        let caller = self.callers.get(&identity).filter(|_| is_trusted);
         caller.cloned().unwrap_or(Caller::Outside)
     }
 }
@@ -158,7 +167,7 @@ mod tests {
         assert_eq!(IdentityTable::new(SALT, &[shady.clone(), shady]).policy.known.len(), 1);
     }
 
-    /// Among 400,000 names a collision of 32-bit hashes is almost certain.
+    /// A collision of 32-bit hashes is almost certain among 400,000 names.
     #[test]
     fn colliding_workloads_are_contested() {
         let mut seen: BTreeMap<Identity, String> = BTreeMap::new();

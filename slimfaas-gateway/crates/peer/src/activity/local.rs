@@ -12,13 +12,13 @@ use crate::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
 #[derive(Default)]
 pub(super) struct LocalActivity {
     functions: BTreeMap<FunctionId, VersionedActivity>,
-    /// Of the last scan that found a change.
+    /// Version of the last scan that found a change.
     version: u64,
 }
 
 struct VersionedActivity {
     activity: FunctionActivity,
-    /// Of the scan that found the change.
+    /// Version of the scan that last saw this activity change.
     version: u64,
 }
 
@@ -39,7 +39,7 @@ impl LocalActivity {
             let mut activity = read(&function.id, &function.live);
             let known = self.functions.get(&function.id);
             if known.is_none() && activity.called == Tick::NEVER && !is_busy(&activity) {
-                function.live.await_news();
+                function.live.await_first_call();
                 activity = read(&function.id, &function.live);
                 if activity.called == Tick::NEVER && !is_busy(&activity) {
                     continue;
@@ -52,7 +52,7 @@ impl LocalActivity {
             } else if is_busy(&activity) {
                 idle = false;
             } else {
-                function.live.await_news();
+                function.live.await_first_call();
                 idle &= read(&function.id, &function.live) == activity;
             }
         }

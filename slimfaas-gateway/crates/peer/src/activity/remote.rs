@@ -12,28 +12,28 @@ use slimfaas_runtime::clock::{Instant, Tick};
 
 use crate::digest::{Digest, FunctionActivity, Scope};
 
-/// The full state comes every five seconds; one second more allows for delays and a retry.
+/// Time without a digest after which a peer is silent: the interval of full reports, and a second for a retry.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-/// From a peer's start to its first digest, also on a busy machine.
+/// Maximum time from a peer's start to its first digest, with a margin for busy machines.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
 
 /// The reports of a peer that is neither ready nor sends digests expire: in a crash loop the pod remains, and its last
 /// report must not keep functions awake.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
-/// More functions than any gateway serves.
+/// Maximum number of functions in one peer's reports; more than any gateway serves.
 const FUNCTIONS_PER_PEER_MAX: usize = 50_000;
 
-/// By the name of each peer.
+/// The reported activity, by peer name.
 #[derive(Default)]
 pub(super) struct RemoteActivity(BTreeMap<Arc<str>, RemotePeer>);
 
 struct RemotePeer {
     ready: bool,
-    /// Since when it has an address.
+    /// Time at which the peer got its address.
     reachable: Option<Instant>,
-    /// The last digest; before the first one, the start of its membership.
+    /// Time of the last digest; before the first one, the time at which the peer joined.
     last_digest: Instant,
     /// A full report has arrived in this run.
     complete: bool,
@@ -46,9 +46,9 @@ struct RemoteFunction {
     reported: FunctionActivity,
     /// `reported.called` on this gateway's clock.
     called: Tick,
-    /// Part of the full report that is arriving.
+    /// The function is part of the full report that is arriving.
     marked: bool,
-    /// Since [`RemoteActivity::take_work`].
+    /// Work reported since the last [`RemoteActivity::take_work`].
     new_work: Work,
 }
 
@@ -147,7 +147,7 @@ impl RemoteActivity {
         sum
     }
 
-    /// What the peers have done for the function since the last time.
+    /// Takes the work that peers have reported for the function since the last call.
     pub(super) fn take_work(&mut self, id: &FunctionId) -> Work {
         let mut sum = Work::default();
         for function in self.0.values_mut().filter_map(|peer| peer.functions.get_mut(id)) {
@@ -164,7 +164,7 @@ impl RemoteActivity {
         lost.flat_map(|peer| std::mem::take(&mut peer.functions).into_keys()).collect()
     }
 
-    /// For how long nothing has come from a peer; zero within the usual time between two digests.
+    /// Returns the time since a peer's last digest; zero within the usual time between two digests.
     pub(super) fn silence(&self, peer: &str, now: Instant) -> Option<Duration> {
         let silence = now.saturating_duration_since(self.0.get(peer)?.last_digest);
         Some(if silence > SILENCE_MAX { silence } else { Duration::ZERO })
@@ -184,7 +184,7 @@ impl RemoteActivity {
         unreached.map(|(name, _)| Arc::clone(name)).collect()
     }
 
-    /// When one of the results above may change without a digest.
+    /// Returns the next instant at which a peer may become silent, unreached or lost.
     pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
         let changes = self.0.values().map(|peer| match peer.ready {
             true => peer.last_digest + SILENCE_MAX + Duration::from_millis(1),
@@ -208,7 +208,7 @@ impl RemotePeer {
             _ if reported.called == Tick::NEVER => Tick::NEVER,
             _ => before(Tick::of(now), reported.called.until(reported_at)),
         };
-        // What a peer did before its first full report is not new.
+        // Work from before a peer's first full report is not new.
         let before = self.functions.get(&reported.id).map(|known| known.reported.work);
         let before = before.or(self.complete.then(Work::default)).unwrap_or(reported.work);
         let new_work = reported.work.since(before);
@@ -216,7 +216,7 @@ impl RemotePeer {
     }
 }
 
-/// `tick` less `age`; not [`Tick::NEVER`].
+/// Subtracts `age` from `tick`; never returns [`Tick::NEVER`].
 fn before(tick: Tick, age: Duration) -> Tick {
     Tick(tick.0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)).max(1))
 }
@@ -256,7 +256,7 @@ mod tests {
         names.iter().map(|name| id(name)).collect()
     }
 
-    /// Long after the origin of the ticks.
+    /// Returns an instant long after the origin of the ticks.
     fn start() -> Instant {
         Tick::of(clock::now());
         clock::now() + Duration::from_secs(1000)
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn work_is_new_once() {
+    fn counts_reported_work_once() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true), ("b", true)]), now);
         let mut ended = |from, digest| {

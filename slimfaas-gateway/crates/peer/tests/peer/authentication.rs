@@ -11,7 +11,8 @@ use slimfaas_runtime::clock;
 use slimfaas_runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::nodes::{Echo, KEY, Running, bind, echo, run, soon, until};
+use crate::fixture::{Echo, KEY, Running, bind, echo, run, soon, until};
+use crate::paused::without_timers;
 
 async fn call(from: &Running, to: &Running) -> Result<Bytes, CallError> {
     from.client.call(to.address, CallKind::Raft, Bytes::from_static(b"hello"), soon()).await
@@ -23,62 +24,68 @@ async fn rejects_another_key_in_both_directions() {
     for (from, to) in [(&one, &other), (&other, &one)] {
         let refused = call(from, to).await;
         let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else { panic!("{refused:?}") };
-        assert_eq!(&*why, "the peer does not accept this node's key; check that both have the same key file");
+        assert_eq!(&*why, "the peer does not accept this gateway's key; check that both have the same key file");
         assert_eq!(from.stats.handshakes_failed_outgoing.load(Ordering::Relaxed), 1);
         assert_eq!(to.stats.handshakes_failed_incoming.load(Ordering::Relaxed), 1);
         assert_eq!(to.stats.served[1].load(Ordering::Relaxed), 0);
     }
 }
 
-/// Sends `bytes` without a handshake; returns the reply and the time until the connection is closed.
-async fn answer(to: &Running, bytes: &[u8]) -> (Vec<u8>, Duration) {
+/// Sends `bytes` without a handshake; returns what the peer sends before it closes the connection.
+async fn answer(to: &Running, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(to.address).await.expect("connects");
     stream.write_all(bytes).await.expect("writes");
-    let began = clock::now();
     let mut answer = Vec::new();
     // The connection may be reset.
-    stream.read_to_end(&mut answer).await.ok();
-    (answer, began.elapsed())
+    tokio::time::timeout_at(soon(), stream.read_to_end(&mut answer)).await.expect("the peer closes").ok();
+    answer
 }
 
 #[tokio::test]
 async fn unauthenticated_connections_get_no_reply_and_are_closed() {
-    let node = echo("node", KEY);
+    let gateway = echo("node", KEY);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0, 48], &[0, 1, 0], &[0; 400], b"", &[0xff, 0xff, 1]] {
-        let (answer, took) = answer(&node, bytes).await;
-        assert_eq!(answer, b"", "{bytes:?}");
-        assert!(took < Duration::from_secs(8), "{bytes:?}: {took:?}");
+        assert_eq!(answer(&gateway, bytes).await, b"", "{bytes:?}");
     }
-    // A complete first message, made without the key.
-    let (answer, took) = answer(&node, &[&[0, 60][..], &[9; 60]].concat()).await;
-    assert_eq!(answer, b"");
-    assert!(took < Duration::from_secs(2), "refused at once: {took:?}");
+    // A complete first message, made without the key, is rejected without waiting for the handshake timeout.
+    assert_eq!(without_timers(answer(&gateway, &[&[0, 60][..], &[9; 60]].concat())).await, b"");
     let other = echo("other", KEY);
-    assert_eq!(call(&other, &node).await, Ok(Bytes::from_static(b"hello")));
+    assert_eq!(call(&other, &gateway).await, Ok(Bytes::from_static(b"hello")));
 }
 
 #[tokio::test]
 async fn unauthenticated_connections_cannot_keep_peers_out() {
     let (one, other) = (echo("one", KEY), echo("other", KEY));
     let mut held = Vec::new();
-    for _ in 0..100 {
-        held.push(TcpStream::connect(one.address).await.expect("connects"));
-    }
-    let began = clock::now();
-    assert_eq!(call(&other, &one).await, Ok(Bytes::from_static(b"hello")));
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
-    until("the oldest are closed", || one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) >= 68).await;
+    without_timers(async {
+        for _ in 0..100 {
+            held.push(TcpStream::connect(one.address).await.expect("connects"));
+        }
+        assert_eq!(call(&other, &one).await, Ok(Bytes::from_static(b"hello")));
+        assert!(one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) >= 68, "the oldest are evicted");
+    })
+    .await;
     // The rest is closed by the timeout.
     until("all are closed", || one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 100).await;
 }
 
-/// Reloads the file more often than in production.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Reload interval of the key file; shorter than in production.
+const RELOAD_PERIOD: Duration = Duration::from_millis(50);
 
 fn from_file(name: &str, file: &std::path::Path) -> Running {
-    let node = bind(name, KeySource::FileEvery(file.to_owned(), LOOK_EVERY));
-    node.register(CallKind::Raft, Arc::new(Echo));
-    run(node)
+    let gateway = bind(name, KeySource::FileEvery(file.to_owned(), RELOAD_PERIOD));
+    gateway.register(CallKind::Raft, Arc::new(Echo));
+    run(gateway)
+}
+
+/// Calls in both directions for several reload periods. The reloads run on this thread, so they cannot lag behind.
+async fn check_calls_across_a_reload(one: &Running, two: &Running, step: &str) {
+    for _ in 0..20 {
+        for (from, to) in [(one, two), (two, one)] {
+            assert_eq!(call(from, to).await, Ok(Bytes::from_static(b"hello")), "{step}");
+        }
+        tokio::time::sleep(RELOAD_PERIOD / 5).await;
+    }
 }
 
 #[tokio::test]
@@ -93,8 +100,11 @@ async fn rotates_keys_without_downtime() {
         assert!(call(from, to).await.is_err_and(|error| error.is_repeatable()), "one of them has no key yet");
     }
     std::fs::write(&files[1], &old).unwrap();
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let hello = Ok(Bytes::from_static(b"hello"));
+    let end = soon();
+    while call(&one, &two).await.is_err() || call(&two, &one).await.is_err() {
+        assert!(clock::now() < end, "the new key file was not loaded");
+        tokio::time::sleep(RELOAD_PERIOD).await;
+    }
     // Gateways get a changed Secret at different times, so calls must work after each step.
     let both = format!("{new}\n{old}");
     for (file, text) in [(0, &both), (1, &both), (1, &new), (0, &new)] {
@@ -102,19 +112,12 @@ async fn rotates_keys_without_downtime() {
         let next = dir.join("next");
         std::fs::write(&next, text).unwrap();
         std::fs::rename(&next, &files[file]).unwrap();
-        let end = clock::now() + Duration::from_millis(300);
-        while clock::now() < end {
-            for (from, to) in [(&one, &two), (&two, &one)] {
-                assert_eq!(call(from, to).await, hello, "file {file} is {text}");
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        check_calls_across_a_reload(&one, &two, &format!("file {file} is {text}")).await;
     }
     let late = echo("late", &old);
     assert!(call(&late, &one).await.is_err_and(|error| error.is_repeatable()));
     // An invalid file does not replace the last keys.
     std::fs::write(&files[0], "short").unwrap();
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(call(&two, &one).await, hello);
+    check_calls_across_a_reload(&one, &two, "file 0 is invalid").await;
     std::fs::remove_dir_all(&dir).unwrap();
 }

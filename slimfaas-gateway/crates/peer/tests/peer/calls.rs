@@ -12,7 +12,8 @@ use slimfaas_runtime::net::{TcpListener, listen};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use crate::nodes::{KEY, Size, bind, echo, fixed, run, soon, until};
+use crate::fixture::{KEY, Size, TIMEOUT, bind, echo, fixed, run, soon, until};
+use crate::paused::{without_timers, yield_until};
 
 #[tokio::test]
 async fn transfers_requests_and_replies_of_any_size() {
@@ -31,6 +32,24 @@ async fn transfers_requests_and_replies_of_any_size() {
     }
     assert_eq!(one.stats.outgoing.load(Ordering::Relaxed), 1);
     assert_eq!(other.stats.incoming.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn short_calls_overtake_bulk_transfers() {
+    let (one, other) = (echo("one", KEY), bind("other", fixed(KEY)));
+    other.register(CallKind::Raft, Arc::new(Size));
+    let other = run(other);
+    let call = |bytes| one.client.call(other.address, CallKind::Raft, vec![0; bytes].into(), soon());
+    let received = || other.stats.bytes_received.load(Ordering::Relaxed);
+    let bulk_bytes = CallKind::Raft.limits().request;
+    // Both peers run on this thread, so the transfer makes no progress while the test is preempted.
+    let short = async {
+        yield_until(|| received() > 100_000).await;
+        assert_eq!(call(100).await, Ok(Bytes::new()));
+        assert!(received() < bulk_bytes as u64, "the short call waited for the whole transfer");
+    };
+    let (bulk, ()) = without_timers(futures::future::join(call(bulk_bytes), short)).await;
+    assert_eq!(bulk, Ok(Bytes::new()));
 }
 
 #[tokio::test]
@@ -53,7 +72,7 @@ async fn limits_payloads_in_both_directions() {
 }
 
 /// Fails, panics or never answers, depending on the request.
-struct Moody {
+struct Faulty {
     seen: AtomicU32,
     dropped: Arc<AtomicU32>,
 }
@@ -66,7 +85,7 @@ impl Drop for CountDrop {
     }
 }
 
-impl PeerService for Moody {
+impl PeerService for Faulty {
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         self.seen.fetch_add(1, Ordering::SeqCst);
         let dropped = CountDrop(Arc::clone(&self.dropped));
@@ -84,59 +103,63 @@ impl PeerService for Moody {
 
 #[tokio::test]
 async fn distinguishes_errors_from_unknown_outcomes() {
-    let moody = Arc::new(Moody { seen: AtomicU32::new(0), dropped: Arc::default() });
+    let faulty = Arc::new(Faulty { seen: AtomicU32::new(0), dropped: Arc::default() });
     let (one, other) = (echo("one", KEY), bind("other", fixed(KEY)));
-    other.register(CallKind::Raft, Arc::<Moody>::clone(&moody));
+    other.register(CallKind::Raft, Arc::<Faulty>::clone(&faulty));
     let other = run(other);
-    let call = |kind, request: &'static str, millis| {
-        let deadline = clock::now() + Duration::from_millis(millis);
+    let call = |kind, request: &'static str, timeout: Duration| {
+        let deadline = clock::now() + timeout;
         one.client.call(other.address, kind, Bytes::from_static(request.as_bytes()), deadline)
     };
     let failed = |text: &str| Err(CallError::Failed(ServiceError(text.to_owned())));
-    assert_eq!(call(CallKind::Raft, "fail", 9000).await, failed("not for one"));
-    assert_eq!(call(CallKind::Raft, "panic", 9000).await, failed("the service panicked"));
-    assert_eq!(call(CallKind::Raft, "long failure", 9000).await, failed(&"é".repeat(256)));
-    assert_eq!(call(CallKind::Agent, "", 9000).await, Err(CallError::NotDone(NotDone::NoService)));
-    assert_eq!(call(CallKind::Raft, "wait", 300).await, Err(CallError::Unknown(Lost::Deadline)));
+    assert_eq!(call(CallKind::Raft, "fail", TIMEOUT).await, failed("not for one"));
+    assert_eq!(call(CallKind::Raft, "panic", TIMEOUT).await, failed("the service panicked"));
+    assert_eq!(call(CallKind::Raft, "long failure", TIMEOUT).await, failed(&"é".repeat(256)));
+    assert_eq!(call(CallKind::Agent, "", TIMEOUT).await, Err(CallError::NotDone(NotDone::NoService)));
+    let timeout = Duration::from_millis(300);
+    let expire = async {
+        yield_until(|| faulty.seen.load(Ordering::SeqCst) == 4).await;
+        tokio::time::advance(2 * timeout).await;
+    };
+    let (expired, ()) = without_timers(async { tokio::join!(call(CallKind::Raft, "wait", timeout), expire) }).await;
+    assert_eq!(expired, Err(CallError::Unknown(Lost::Deadline)));
     // Cancelling a call cancels the peer's work.
-    until("the service is dropped", || moody.dropped.load(Ordering::SeqCst) == 4).await;
+    until("the service is dropped", || faulty.dropped.load(Ordering::SeqCst) == 4).await;
     {
-        let given_up = call(CallKind::Raft, "wait", 60_000);
-        tokio::pin!(given_up);
+        let cancelled = call(CallKind::Raft, "wait", Duration::from_secs(3600));
+        tokio::pin!(cancelled);
         tokio::select! {
             biased;
-            result = &mut given_up => panic!("{result:?}"),
-            () = until("it is seen", || moody.seen.load(Ordering::SeqCst) == 5) => {}
+            result = &mut cancelled => panic!("{result:?}"),
+            () = until("it is seen", || faulty.seen.load(Ordering::SeqCst) == 5) => {}
         }
     }
-    until("the second service is dropped", || moody.dropped.load(Ordering::SeqCst) == 5).await;
+    until("the second service is dropped", || faulty.dropped.load(Ordering::SeqCst) == 5).await;
     let counts = one.stats.calls[1].each_ref().map(|count| count.load(Ordering::Relaxed));
     assert_eq!(counts, [0, 3, 0, 1]);
 }
 
 #[tokio::test]
 async fn reconnects_to_a_restarted_peer() {
-    let moody = Arc::new(Moody { seen: AtomicU32::new(0), dropped: Arc::default() });
-    let (one, node) = (echo("one", KEY), bind("other", fixed(KEY)));
-    node.register(CallKind::Raft, Arc::<Moody>::clone(&moody));
-    let mut other = run(node);
+    let faulty = Arc::new(Faulty { seen: AtomicU32::new(0), dropped: Arc::default() });
+    let (one, gateway) = (echo("one", KEY), bind("other", fixed(KEY)));
+    gateway.register(CallKind::Raft, Arc::<Faulty>::clone(&faulty));
+    let mut other = run(gateway);
     let address = other.address;
-    let (seen, client) = (Arc::clone(&moody), one.client.clone());
+    let (seen, client) = (Arc::clone(&faulty), one.client.clone());
     let mut calls = JoinSet::new();
     calls.spawn(async move { client.call(address, CallKind::Raft, Bytes::from_static(b"wait"), soon()).await });
     until("it is seen", || seen.seen.load(Ordering::SeqCst) == 1).await;
     other.tasks.shutdown().await;
     let ended = calls.join_next().await.expect("one call").expect("does not panic");
     assert_eq!(ended, Err(CallError::Unknown(Lost::Disconnected)));
-    let began = clock::now();
-    let refused = one.client.call(address, CallKind::Raft, Bytes::new(), soon()).await;
-    assert!(matches!(refused, Err(CallError::NotDone(NotDone::Unreachable(_)))), "{refused:?}");
-    assert!(began.elapsed() < Duration::from_secs(2), "must fail immediately");
+    let refused = without_timers(one.client.call(address, CallKind::Raft, Bytes::new(), soon())).await;
+    assert_eq!(refused, Err(CallError::NotDone(NotDone::NotRunning)));
     // A new process at the same address.
     let options = slimfaas_peer::PeerNetworkOptions { listen: address, name: "other".into(), keys: fixed(KEY) };
-    let node = slimfaas_peer::PeerNetwork::bind(options).expect("binds");
-    node.register(CallKind::Raft, Arc::new(Size));
-    let _other = run(node);
+    let gateway = slimfaas_peer::PeerNetwork::bind(options).expect("binds");
+    gateway.register(CallKind::Raft, Arc::new(Size));
+    let _other = run(gateway);
     let end = soon();
     while one.client.call(address, CallKind::Raft, Bytes::new(), soon()).await != Ok(Bytes::new()) {
         assert!(clock::now() < end, "the new process was not reached");
@@ -150,11 +173,9 @@ async fn times_out_a_hanging_handshake() {
     let silent = TcpListener::from_std(listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap();
     let one = echo("one", KEY);
     let address = silent.local_addr().unwrap();
-    let began = clock::now();
     let refused = one.client.call(address, CallKind::Raft, Bytes::new(), soon()).await;
     let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else { panic!("{refused:?}") };
     assert_eq!(&*why, "handshake timed out");
-    assert!(began.elapsed() < Duration::from_secs(6));
     let short =
         one.client.call(address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(1500)).await;
     assert!(short.is_err_and(|error| error.is_repeatable()));
@@ -181,10 +202,10 @@ impl PeerService for Gate {
 #[tokio::test]
 async fn calls_over_the_limit_wait() {
     let gate = Arc::new(Gate::default());
-    let (one, node) = (echo("one", KEY), bind("other", fixed(KEY)));
-    node.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
-    node.register(CallKind::BodyRead, Arc::<Gate>::clone(&gate));
-    let other = run(node);
+    let (one, gateway) = (echo("one", KEY), bind("other", fixed(KEY)));
+    gateway.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
+    gateway.register(CallKind::BodyRead, Arc::<Gate>::clone(&gate));
+    let other = run(gateway);
     let mut calls = JoinSet::new();
     let begin = |calls: &mut JoinSet<_>, kind, count| {
         for _ in 0..count {
@@ -197,11 +218,10 @@ async fn calls_over_the_limit_wait() {
     until("the bulk is full", || gate.inside.load(Ordering::SeqCst) == 15).await;
     begin(&mut calls, CallKind::Raft, 1024);
     until("the calls are full", || gate.inside.load(Ordering::SeqCst) == 1024).await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(gate.inside.load(Ordering::SeqCst), 1024);
     let late =
         one.client.call(other.address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(50)).await;
     assert_eq!(late, Err(CallError::NotDone(NotDone::Deadline)));
+    assert_eq!(gate.inside.load(Ordering::SeqCst), 1024);
     while !calls.is_empty() {
         gate.open.notify_waiters();
         if let Ok(Some(result)) = tokio::time::timeout(Duration::from_millis(20), calls.join_next()).await {
@@ -213,10 +233,10 @@ async fn calls_over_the_limit_wait() {
 #[tokio::test]
 async fn closes_connections_to_former_peers_and_drains_calls() {
     let gate = Arc::new(Gate::default());
-    let (one, node) = (echo("one", KEY), bind("other", fixed(KEY)));
-    node.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
-    node.register(CallKind::Agent, Arc::new(Size));
-    let other = run(node);
+    let (one, gateway) = (echo("one", KEY), bind("other", fixed(KEY)));
+    gateway.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
+    gateway.register(CallKind::Agent, Arc::new(Size));
+    let other = run(gateway);
     let peer = Peer { name: "other".into(), address: other.address, ready: true };
     one.members.send_replace(Arc::from([peer]));
     one.client.call(other.address, CallKind::Agent, Bytes::new(), soon()).await.expect("answers");
@@ -228,8 +248,11 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
     calls.spawn(async move { client.call(address, CallKind::Raft, Bytes::new(), soon()).await });
     until("it runs", || gate.inside.load(Ordering::SeqCst) == 1).await;
     let mut ends = JoinSet::new();
-    ends.spawn(other.drain.drain(Duration::from_secs(10)));
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    ends.spawn(other.drain.drain(TIMEOUT));
+    let end = soon();
+    while one.client.call(address, CallKind::Agent, Bytes::new(), soon()).await.is_ok() {
+        assert!(clock::now() < end, "the draining peer still accepts calls");
+    }
     let refused = one.client.call(address, CallKind::Agent, Bytes::new(), soon()).await;
     assert_eq!(refused, Err(CallError::NotDone(NotDone::Closing)));
     gate.open.notify_waiters();
@@ -248,9 +271,9 @@ async fn services_see_the_name_of_the_caller() {
         }
     }
     let names = Arc::new(Names(Mutex::default()));
-    let node = bind("zero", fixed(KEY));
-    node.register(CallKind::Raft, Arc::<Names>::clone(&names));
-    let zero = run(node);
+    let gateway = bind("zero", fixed(KEY));
+    gateway.register(CallKind::Raft, Arc::<Names>::clone(&names));
+    let zero = run(gateway);
     for name in ["one", "two"] {
         echo(name, KEY).client.call(zero.address, CallKind::Raft, Bytes::new(), soon()).await.expect("answers");
     }

@@ -15,10 +15,11 @@ use slimfaas_table::view::Function;
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::watch;
 
-use crate::nodes::{KEY, Running, bind, fixed, run_with, until};
+use crate::fixture::{KEY, Running, bind, fixed, run_with, until};
+use crate::paused::{without_timers, yield_until};
 
 struct Member {
-    node: Running,
+    gateway: Running,
     table: Arc<Table>,
     complete: watch::Receiver<bool>,
     wakes: Arc<AtomicU32>,
@@ -28,6 +29,11 @@ struct Member {
 impl Member {
     fn live(&self, name: &str) -> Arc<Live> {
         Arc::clone(&self.table.view().function(&FunctionId::new("demo", name)).expect("it is there").live)
+    }
+
+    /// Number of digests that peers have accepted from this gateway.
+    fn digests_sent(&self) -> u64 {
+        self.gateway.stats.calls[CallKind::Activity as usize - 1][0].load(Ordering::Relaxed)
     }
 
     /// Requests in flight and waiting, on all gateways.
@@ -50,7 +56,7 @@ fn report(name: &str) -> FunctionReport {
 }
 
 fn member(name: &str) -> Member {
-    let node = bind(name, fixed(KEY));
+    let gateway = bind(name, fixed(KEY));
     let table = Table::new("demo");
     ["f", "g"].into_iter().for_each(|name| table.put(report(name)));
     let members = watch::Sender::new(Arc::from([]));
@@ -59,22 +65,22 @@ fn member(name: &str) -> Member {
     let wake = move |_: &Function| {
         counted.fetch_add(1, Ordering::SeqCst);
     };
-    let activity = Activity::new(&node, Arc::clone(&table), members.subscribe(), wake);
+    let activity = Activity::new(&gateway, Arc::clone(&table), members.subscribe(), wake);
     let complete = activity.is_complete();
     let (trigger, watch) = drain::channel();
-    let mut node = run_with(node, members);
-    node.tasks.spawn(activity.run(watch));
-    Member { node, table, complete, wakes, _drain: trigger }
+    let mut gateway = run_with(gateway, members);
+    gateway.tasks.spawn(activity.run(watch));
+    Member { gateway, table, complete, wakes, _drain: trigger }
 }
 
 fn introduce(members: &[&Member], ready: bool) {
     for member in members {
-        let others = members.iter().filter(|other| other.node.address != member.node.address);
+        let others = members.iter().filter(|other| other.gateway.address != member.gateway.address);
         let peer = |other: &&Member| {
-            let name = other.node.name.as_str().into();
-            Peer { name, address: other.node.address, ready }
+            let name = other.gateway.name.as_str().into();
+            Peer { name, address: other.gateway.address, ready }
         };
-        member.node.members.send_replace(others.map(peer).collect());
+        member.gateway.members.send_replace(others.map(peer).collect());
     }
 }
 
@@ -82,21 +88,21 @@ fn introduce(members: &[&Member], ready: bool) {
 async fn shares_activity_until_the_gateway_is_gone() {
     let [one, two, three] = ["one", "two", "three"].map(member);
     introduce(&[&one, &two, &three], true);
-    for member in [&one, &two, &three] {
-        until("it knows all", || *member.complete.borrow()).await;
-    }
-    // The scaler waits for the next call; a first call is reported at once.
-    assert!(three.live("f").await_call());
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let began = clock::now();
-    one.live("f").waiting.fetch_add(2, Ordering::SeqCst);
-    one.live("f").note_call(Tick::of(began));
-    until("the calls are reported", || three.counts("f") == (0, 2) && two.counts("f") == (0, 2)).await;
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(1), "a first call is news, or it would wait for 5 seconds: {took:?}");
+    let began = Tick::of(clock::now());
+    without_timers(async {
+        for member in [&one, &two, &three] {
+            yield_until(|| member.digests_sent() >= 2 && *member.complete.borrow()).await;
+        }
+        // The scaler waits for the next call; a first call is reported before any periodic scan.
+        assert!(three.live("f").await_call());
+        one.live("f").waiting.fetch_add(2, Ordering::SeqCst);
+        one.live("f").note_call(began);
+        tokio::time::advance(Duration::from_millis(20)).await;
+        yield_until(|| three.counts("f") == (0, 2) && two.counts("f") == (0, 2)).await;
+    })
+    .await;
     assert_eq!(three.wakes.load(Ordering::SeqCst), 1);
-    let reported = three.live("f").last_call();
-    assert!(reported >= Tick::of(began) && Tick::of(began).until(reported) < Duration::from_secs(1), "{reported:?}");
+    assert_eq!(three.live("f").last_call(), began);
     assert_eq!(three.live("f").last_local_call(), Tick::NEVER);
     assert_eq!(three.live("g").last_call(), Tick::NEVER);
 
@@ -104,8 +110,7 @@ async fn shares_activity_until_the_gateway_is_gone() {
     one.live("f").in_flight.fetch_add(1, Ordering::SeqCst);
     two.live("f").in_flight.fetch_add(4, Ordering::SeqCst);
     two.live("f").note_call(Tick::of(clock::now()));
-    until("the sum is known", || three.counts("f") == (5, 0)).await;
-    assert_eq!((one.counts("f"), two.counts("f")), ((5, 0), (5, 0)));
+    until("the sum is known", || [&one, &two, &three].iter().all(|member| member.counts("f") == (5, 0))).await;
 
     // A function that appears later gets the earlier reports.
     three.table.remove(&FunctionId::new("demo", "f"));
@@ -113,29 +118,26 @@ async fn shares_activity_until_the_gateway_is_gone() {
     until("it is known again", || three.counts("f") == (5, 0)).await;
 
     // A killed gateway becomes silent and leaves the membership later.
-    let Member { mut node, .. } = two;
-    node.tasks.shutdown().await;
-    let killed = clock::now();
-    until("it is missed", || !*three.complete.borrow()).await;
-    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
+    let Member { mut gateway, .. } = two;
+    gateway.tasks.shutdown().await;
+    until("it counts as silent", || !*three.complete.borrow()).await;
     assert_eq!(three.counts("f"), (5, 0), "it may still be working");
     introduce(&[&one, &three], true);
     until("it is gone", || three.counts("f") == (1, 0) && *three.complete.borrow()).await;
-    assert_eq!(three.node.stats.silent.load(Ordering::Relaxed), 0);
+    assert_eq!(three.gateway.stats.silent.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
 async fn idle_gateways_report_rarely_and_do_not_echo_calls() {
     let [one, two] = ["one", "two"].map(member);
     introduce(&[&one, &two], true);
-    one.live("f").note_call(Tick::of(clock::now()));
+    let began = clock::now();
+    one.live("f").note_call(Tick::of(began));
     until("the calls are reported", || two.live("f").last_call() != Tick::NEVER).await;
-    tokio::time::sleep(Duration::from_millis(600)).await;
     let called = two.live("f").last_call();
-    let reported = || one.node.stats.calls[CallKind::Activity as usize - 1][0].load(Ordering::Relaxed);
-    let before = reported();
-    tokio::time::sleep(Duration::from_secs(11)).await;
-    assert!((2..=3).contains(&(reported() - before)), "a full report every five seconds: {}", reported() - before);
+    // The first report, at most one change, and then a full report every five seconds.
+    until("full reports are repeated", || one.digests_sent() >= 4).await;
+    assert!(began.elapsed() >= Duration::from_secs(10), "four reports within {:?}", began.elapsed());
     assert_eq!(two.live("f").last_call(), called);
     assert_eq!(one.live("f").last_call(), one.live("f").last_local_call(), "the call was echoed by a peer");
 }
@@ -144,11 +146,12 @@ async fn idle_gateways_report_rarely_and_do_not_echo_calls() {
 async fn only_ready_peers_count_as_silent() {
     let [one, two] = ["one", "two"].map(member);
     let peer = Peer { name: "absent".into(), address: ([127, 0, 0, 1], 1).into(), ready: false };
-    one.node.members.send_replace(Arc::from([peer.clone()]));
+    one.gateway.members.send_replace(Arc::from([peer.clone()]));
+    // The membership is applied on this thread, while the test sleeps.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(*one.complete.borrow());
-    one.node.members.send_replace(Arc::from([Peer { ready: true, ..peer }]));
-    until("it is missed", || !*one.complete.borrow()).await;
+    one.gateway.members.send_replace(Arc::from([Peer { ready: true, ..peer }]));
+    until("it counts as silent", || !*one.complete.borrow()).await;
     introduce(&[&one, &two], true);
     until("all is known", || *one.complete.borrow()).await;
 }

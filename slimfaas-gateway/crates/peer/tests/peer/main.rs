@@ -1,7 +1,7 @@
-//! The peer port over real sockets: calls, limits, authentication and speed.
+//! The peer port over real sockets: calls, limits, authentication and activity digests.
 
 mod authentication;
 mod calls;
 mod digests;
-mod nodes;
-mod speed;
+mod fixture;
+mod paused;

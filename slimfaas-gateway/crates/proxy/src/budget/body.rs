@@ -11,47 +11,59 @@ use slimfaas_runtime::clock::{self, Tick};
 
 use super::{Budget, Exhausted, Grant, Holding, Priority, Revocation};
 
-/// Accounted before anything arrives: about the memory of an unfinished request without its body.
+/// Bytes accounted before anything arrives: about the memory of an unfinished request without its body.
 const FIRST_BYTES: u64 = 16 << 10;
 
 /// A body that receives less than this within [`STALLED_AFTER`] is stalled: 8 KiB per second.
 const PROGRESS_BYTES: u64 = 16 << 10;
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a request waits for memory. Longer than [`STALLED_AFTER`], so that bodies that stall when the wait starts
-/// are revoked for it.
+/// Maximum wait for memory. It exceeds [`STALLED_AFTER`], so that bodies that stall when the wait starts are revoked in
+/// time.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a body is for; accounted separately within a client.
+/// The destination of a body. Each has a separate account within a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
+    /// A call of this function.
     Call(FunctionId),
+    /// An event with this name.
     Event(Arc<str>),
-    Job(FunctionId),
+    /// A request that the gateway answers itself, about this workload.
+    Own(FunctionId),
 }
 
+/// A budget of body bytes.
 pub type BodyBudget = Budget<Purpose, Arrival>;
+/// One body's share of a [`BodyBudget`].
 pub type BodyGrant = Grant<Purpose, Arrival>;
 
 /// The memory of all buffered bodies.
 pub struct BodyMemory(Arc<BodyBudget>);
 
 impl BodyMemory {
+    /// Creates a budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
         Self(Budget::new(limit))
     }
 
-    /// A buffer for a body that has not started to arrive.
+    /// Reserves memory for a body that has not started to arrive.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no memory becomes free within a few seconds.
     pub async fn buffer(&self, client: IpAddr, purpose: Purpose) -> Result<Buffer, Exhausted> {
         let grant =
             self.0.take_within(client, purpose, FIRST_BYTES, Arc::new(Arrival::begin()), MEMORY_TIMEOUT).await?;
         Ok(Buffer(grant))
     }
 
+    /// Returns the limit in bytes.
     pub fn limit(&self) -> u64 {
         self.0.limit()
     }
 
+    /// Returns the usage in bytes and the counters for metrics.
     pub fn state(&self) -> BudgetState {
         self.0.state()
     }
@@ -62,6 +74,10 @@ pub struct Buffer(BodyGrant);
 
 impl Buffer {
     /// Grows to at least `bytes`, by doubling like the memory itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the grant was revoked, or no memory becomes free within a few seconds.
     pub async fn reserve(&mut self, bytes: u64) -> Result<(), Exhausted> {
         let held = self.0.amount();
         if bytes <= held {
@@ -70,11 +86,16 @@ impl Buffer {
         self.0.grow_within(bytes.max(held * 2) - held, MEMORY_TIMEOUT).await
     }
 
-    /// A grant of another budget for the same body. Revoking one revokes both.
+    /// Takes a grant of another budget for the same body. Revoking one revokes both.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the other budget is exhausted.
     pub fn share_of(&self, other: &Arc<BodyBudget>, amount: u64) -> Result<BodyGrant, Exhausted> {
         other.take(self.0.client(), self.0.function().clone(), amount, Arc::clone(self.arrival()))
     }
 
+    /// Returns the progress of the body.
     pub fn arrival(&self) -> &Arc<Arrival> {
         self.0.holding()
     }
@@ -84,7 +105,7 @@ impl Buffer {
 #[derive(Debug)]
 pub struct Arrival {
     bytes: AtomicU64,
-    /// When it last received [`PROGRESS_BYTES`].
+    /// The tick at which the body last completed [`PROGRESS_BYTES`].
     progressed: AtomicU64,
     phase: AtomicU8,
     revocation: Revocation,
@@ -100,6 +121,7 @@ const HANDED_ON: u8 = 2;
 pub struct Revoked;
 
 impl Arrival {
+    /// Starts tracking a body of which nothing has arrived.
     pub fn begin() -> Self {
         Self {
             bytes: AtomicU64::new(0),
@@ -109,6 +131,7 @@ impl Arrival {
         }
     }
 
+    /// Records that `bytes` more have arrived.
     pub fn received(&self, bytes: usize) {
         let before = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if before / PROGRESS_BYTES != (before + bytes as u64) / PROGRESS_BYTES {
@@ -116,12 +139,12 @@ impl Arrival {
         }
     }
 
-    /// The body is complete and stays in memory.
+    /// Marks the body as complete and staying in memory.
     pub fn keep(&self) {
         self.phase.store(KEPT, Ordering::Relaxed);
     }
 
-    /// The body is complete and is being stored, which cannot be aborted.
+    /// Marks the body as complete and being stored, which cannot be aborted.
     pub fn hand_on(&self) {
         self.phase.store(HANDED_ON, Ordering::Relaxed);
     }

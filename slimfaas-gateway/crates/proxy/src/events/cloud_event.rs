@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use slimfaas_model::percent;
 
-/// Including extension attributes.
+/// Maximum number of attributes of an event, including extensions.
 const ATTRIBUTES_MAX: usize = 64;
 
 const PREFIX: &str = "ce-";
@@ -17,19 +17,19 @@ const PREFIX: &str = "ce-";
 /// The content mode of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Not a CloudEvent.
+    /// The request is not a CloudEvent.
     Plain,
     /// Attributes in headers, data in the body.
     Binary,
-    /// Everything in the body.
+    /// Attributes and data are in the body.
     Structured,
-    /// Several of those, in one body.
+    /// The body is an array of structured events.
     Batch,
 }
 
-/// Why a request is not a valid CloudEvent.
+/// The reason why a request is not a valid CloudEvent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotAnEvent {
+pub(crate) enum NotAnEvent {
     /// The format is not supported.
     #[error("{0}")]
     Format(String),
@@ -40,10 +40,10 @@ pub enum NotAnEvent {
 /// The types of the events in a structured body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EventTypes {
-    /// Of the first event; `None` for an empty batch.
-    pub event_type: Option<String>,
+    /// Type of the first event; `None` for an empty batch.
+    pub(crate) event_type: Option<String>,
     /// The first different type in a batch.
-    pub other_type: Option<String>,
+    pub(crate) other_type: Option<String>,
 }
 
 pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
@@ -83,7 +83,7 @@ pub(crate) fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
         let Some(attribute) = name.as_str().strip_prefix(PREFIX) else { continue };
         let mut values = headers.get_all(name).iter();
         let (Some(value), None) = (values.next(), values.next()) else {
-            return Err(NotAnEvent::Invalid(format!("the header {name} is there twice")));
+            return Err(NotAnEvent::Invalid(format!("the header {name} appears twice")));
         };
         if attribute == "datacontenttype" {
             return Err(NotAnEvent::Invalid(format!("the content type goes into Content-Type, not into {name}")));
@@ -106,7 +106,7 @@ pub(crate) fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes,
             .map(|Structured(event_type)| EventTypes { event_type: Some(event_type), other_type: None }),
     };
     read.map_err(|error| {
-        let what = if error.is_data() { "the body is no CloudEvent" } else { "the body is no JSON" };
+        let what = if error.is_data() { "the body is not a CloudEvent" } else { "the body is not JSON" };
         NotAnEvent::Invalid(format!("{what}: {error}"))
     })
 }
@@ -116,8 +116,8 @@ struct Structured(String);
 
 impl<'de> Deserialize<'de> for Structured {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
+        struct StructuredVisitor;
+        impl<'de> Visitor<'de> for StructuredVisitor {
             type Value = Structured;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -131,7 +131,7 @@ impl<'de> Deserialize<'de> for Structured {
                     if matches!(&*key, "data" | "data_base64") {
                         map.next_value::<IgnoredAny>()?;
                         if let Some(other) = data.replace(key) {
-                            return Err(A::Error::custom(format!("{other} is not the only data of it")));
+                            return Err(A::Error::custom(format!("{other} conflicts with another data field")));
                         }
                         continue;
                     }
@@ -140,14 +140,14 @@ impl<'de> Deserialize<'de> for Structured {
                         return Err(A::Error::custom(format!("it has more than {ATTRIBUTES_MAX} attributes")));
                     }
                     if attributes.contains_key(&key) {
-                        return Err(A::Error::custom(format!("the attribute {key:?} is there twice")));
+                        return Err(A::Error::custom(format!("the attribute {key:?} appears twice")));
                     }
                     attributes.insert(key, value);
                 }
                 check_attributes(&attributes).map(Structured).map_err(A::Error::custom)
             }
         }
-        deserializer.deserialize_map(Reader)
+        deserializer.deserialize_map(StructuredVisitor)
     }
 }
 
@@ -155,8 +155,8 @@ struct EventBatch(EventTypes);
 
 impl<'de> Deserialize<'de> for EventBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
+        struct BatchVisitor;
+        impl<'de> Visitor<'de> for BatchVisitor {
             type Value = EventBatch;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -177,7 +177,7 @@ impl<'de> Deserialize<'de> for EventBatch {
                 Ok(EventBatch(found))
             }
         }
-        deserializer.deserialize_seq(Reader)
+        deserializer.deserialize_seq(BatchVisitor)
     }
 }
 
@@ -188,14 +188,14 @@ enum Scalar {
     Boolean,
     Integer,
     Text(String),
-    /// Not allowed in an attribute.
+    /// A JSON value that is not allowed as an attribute.
     Other,
 }
 
 impl<'de> Deserialize<'de> for Scalar {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
+        struct ScalarVisitor;
+        impl<'de> Visitor<'de> for ScalarVisitor {
             type Value = Scalar;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -240,7 +240,7 @@ impl<'de> Deserialize<'de> for Scalar {
                 Ok(Scalar::Other)
             }
         }
-        deserializer.deserialize_any(Reader)
+        deserializer.deserialize_any(ScalarVisitor)
     }
 }
 
@@ -248,13 +248,15 @@ impl<'de> Deserialize<'de> for Scalar {
 fn check_attributes(attributes: &BTreeMap<String, Scalar>) -> Result<String, String> {
     for (name, value) in attributes {
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()) {
-            return Err(format!("{name:?} is no attribute: only lower-case letters and digits may be in its name"));
+            return Err(format!(
+                "{name:?} is not a valid attribute: only lower-case letters and digits may be in its name"
+            ));
         }
         match value {
-            Scalar::Other => return Err(format!("the attribute {name} is no text, whole number or boolean")),
+            Scalar::Other => return Err(format!("the attribute {name} is not a string, integer or boolean")),
             Scalar::Text(text) => check_text(name, text)?,
             Scalar::Boolean | Scalar::Integer if is_text(name) => {
-                return Err(format!("the attribute {name} is no text"));
+                return Err(format!("the attribute {name} is not a string"));
             }
             Scalar::Null | Scalar::Boolean | Scalar::Integer => {}
         }
@@ -294,7 +296,7 @@ fn excerpt(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(end, _)| &text[..end])
 }
 
-/// Characters of RFC 3986, with whole percent-encodings.
+/// Returns whether `text` has only characters of RFC 3986 and complete percent-encodings.
 fn is_uri_reference(text: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,;=%".contains(&b);
     text.bytes().all(is_allowed)

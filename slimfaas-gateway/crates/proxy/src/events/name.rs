@@ -1,10 +1,10 @@
-//! Names of events.
+//! Validates event names. Pure.
 
 use slimfaas_model::percent;
 
 pub(crate) const NAME_BYTES_MAX: usize = 256;
 
-/// Why a name is invalid.
+/// The reason why an event name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NameError {
     #[error("the event's name is empty")]
@@ -23,7 +23,7 @@ pub(crate) fn from_segment(raw: &str) -> Result<String, NameError> {
     check(&name).map(|()| name)
 }
 
-/// Names are case sensitive.
+/// Validates an event name. Names are case sensitive.
 pub(crate) fn check(name: &str) -> Result<(), NameError> {
     match name {
         "" => Err(NameError::Empty),

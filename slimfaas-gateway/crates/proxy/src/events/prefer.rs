@@ -10,9 +10,9 @@ pub(crate) const PREFER: HeaderName = HeaderName::from_static("prefer");
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Preferences {
     /// `return=representation`: a report of all deliveries.
-    pub representation: bool,
+    pub(crate) representation: bool,
     /// `respond-async` (zero) or `wait=seconds`: the longest wait for deliveries.
-    pub wait: Option<Duration>,
+    pub(crate) wait: Option<Duration>,
 }
 
 impl Preferences {

@@ -11,23 +11,33 @@ use slimfaas_runtime::net::client::{self, ClientError, GatewayResponse};
 /// An event with its attributes.
 #[derive(Clone, Debug)]
 pub struct CloudEvent {
-    /// `type`, `source`, `id` and others, without the prefix `ce-`.
+    /// Attribute names and values, such as `type`, `source` and `id`, without the prefix `ce-`.
     pub attributes: Vec<(String, String)>,
+    /// Media type of the data.
     pub content_type: Option<String>,
+    /// The event's payload.
     pub data: Bytes,
 }
 
+/// The reason why an event was not published.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
+    /// The attribute with this name cannot be sent as a header.
     #[error("{0:?} is not a valid attribute: names have lower-case letters and digits only")]
     Attribute(String),
+    /// The content type is not a valid header value.
     #[error("{0:?} is not a valid content type")]
     ContentType(String),
+    /// The request to the gateway failed.
     #[error(transparent)]
     Client(#[from] ClientError),
 }
 
 /// Publishes to `/events` of `gateway`, and waits for the reports of all deliveries.
+///
+/// # Errors
+///
+/// Fails if an attribute or the content type is invalid, or the gateway does not respond within `timeout`.
 pub async fn publish(gateway: &Uri, event: CloudEvent, timeout: Duration) -> Result<GatewayResponse, PublishError> {
     let (address, authority) = client::target(gateway)?;
     let mut request = Request::new(Full::new(event.data));

@@ -25,10 +25,10 @@ const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SpoolLimits {
-    /// All files together; `None`: half of the disk, and at most 2 GiB.
-    pub file_bytes: Option<u64>,
+    /// Limit of all files together, in bytes; `None` means half of the disk, at most 2 GiB.
+    pub(crate) file_bytes: Option<u64>,
     /// Bytes of the disk that must stay free.
-    pub disk_reserve: u64,
+    pub(crate) disk_reserve: u64,
 }
 
 /// The files and their directory, which is emptied at start.
@@ -37,13 +37,13 @@ pub(crate) struct Spool {
     /// Shows other processes that the directory is in use.
     _lock: Option<File>,
     disk_reserve: u64,
-    /// Includes unfinished files.
+    /// Budget of bytes in files, including unfinished ones.
     budget: Arc<BodyBudget>,
     next: AtomicU64,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum SpoolError {
+pub(crate) enum SpoolError {
     #[error("event bodies already use {0} bytes")]
     Full(u64),
     #[error("the disk is nearly full")]
@@ -90,7 +90,7 @@ impl Spool {
 }
 
 fn prepare(dir: &Path) -> io::Result<File> {
-    let mut tries = 0..3;
+    let mut retries = 0..3;
     loop {
         match std::fs::remove_dir_all(dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -99,7 +99,7 @@ fn prepare(dir: &Path) -> io::Result<File> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         match lock(dir) {
             Ok(lock) if dir.try_exists()? => return Ok(lock),
-            Err(error) if tries.next().is_none() => return Err(error),
+            Err(error) if retries.next().is_none() => return Err(error),
             // Before it is locked, another process that starts may delete it as abandoned.
             _taken => {}
         }
@@ -179,11 +179,11 @@ impl Payload {
     }
 }
 
-/// Deleted when dropped.
+/// A file with an event body, deleted when dropped.
 pub(crate) struct SpoolFile {
     path: PathBuf,
     bytes: u64,
-    /// Released after the file is deleted.
+    /// The file's share of the budget, released after the file is deleted.
     grant: Option<BodyGrant>,
 }
 
@@ -251,7 +251,7 @@ mod tests {
     }
 
     async fn settled(spool: &Spool, used: u64) {
-        for _ in 0..1000 {
+        for _ in 0..60_000 {
             if spool.state().used == used {
                 return;
             }

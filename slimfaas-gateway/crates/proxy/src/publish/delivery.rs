@@ -8,31 +8,31 @@ use http::request;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
-use slimfaas_table::turns;
+use slimfaas_table::deliveries;
 use slimfaas_table::view::{Endpoint, Function};
 use slimfaas_telemetry::events::{DeliveryOutcome, EventCounts, EventStats};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::mpsc;
 
-use super::Publishing;
 use super::report::DeliveryReport;
-use crate::body::RequestBody;
+use super::{DeliveryTarget, Publishing};
 use crate::events::spool::Payload;
 use crate::rejection::Rejection;
+use crate::request_body::RequestBody;
 use crate::slot::{self, Slot};
 use crate::trace;
 use crate::upstream::{self, ForwardFailure, Outbound};
 use crate::{Core, wake};
 
-/// Shared by all deliveries of an event.
+/// An event, shared by all its deliveries.
 pub(super) struct PublishedEvent {
     pub(super) name: Arc<str>,
     /// The publisher's trace.
     pub(super) sender: Option<TraceContext>,
     pub(super) head: request::Parts,
     pub(super) payload: Payload,
-    /// When its body was complete.
+    /// The time at which the body was complete.
     pub(super) began: Instant,
     pub(super) counts: Arc<EventCounts>,
     pub(super) _publishing: Publishing,
@@ -47,14 +47,6 @@ impl PublishedEvent {
         };
         Ok(Outbound::new(self.head.clone(), body))
     }
-}
-
-/// Where an event goes.
-pub(super) enum DeliveryTarget {
-    Replica(Arc<Function>, Arc<Endpoint>),
-    External(Arc<Endpoint>),
-    /// The function has no replica.
-    Asleep(Arc<Function>),
 }
 
 /// All ready replicas, each address once: a URL template may have one address for all of them.
@@ -87,7 +79,7 @@ pub(super) fn start(
         let outcome = tokio::select! {
             biased; // a finished delivery counts
             outcome = delivery => outcome,
-            () = drain.forced() => Some(DeliveryOutcome::Cut),
+            () = drain.forced() => Some(DeliveryOutcome::Aborted),
         };
         drop(delivering);
         // `None`: tasks for the new replicas deliver it.
@@ -149,7 +141,7 @@ async fn deliver(
 async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, DeliveryOutcome> {
     let gateway = &core.gateway;
     // Fewer than concurrent events, so that a function that does not start cannot use up their limit.
-    let waiting_max = gateway.limits.waiting_per_function.min(turns::WAITING_MAX);
+    let waiting_max = gateway.limits.waiting_per_function.min(deliveries::WAITING_MAX);
     let timeout = function.spec.publish_calls.http_timeout;
     let ready = wake::ready(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await;
     let ready = ready.map_err(|rejection| match rejection {
@@ -166,9 +158,9 @@ async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, De
 /// The result of one attempt.
 enum EventAttempt {
     Status(u16),
-    /// Retried if the policy has another attempt.
+    /// The attempt failed, and is retried if the policy allows.
     Failed(DeliveryOutcome),
-    /// Not retried; nothing was sent.
+    /// Nothing was sent, and the attempt is not retried.
     Final(DeliveryOutcome),
 }
 
@@ -209,7 +201,7 @@ async fn attempts(
     }
 }
 
-/// One attempt: waits for a turn at the target, for the limit of concurrent deliveries, and for a slot.
+/// Makes one attempt, after acquiring a permit of the target, a permit for concurrent deliveries, and a slot.
 async fn attempt(
     core: &Core,
     event: &PublishedEvent,
@@ -219,8 +211,8 @@ async fn attempt(
     number: u32,
 ) -> EventAttempt {
     let gateway = &core.gateway;
-    let turns = async { (endpoint.turns.take().await, gateway.events.sending.acquire().await) };
-    let Ok((Ok(_turn), _sending)) = tokio::time::timeout(gateway.limits.slot_timeout, turns).await else {
+    let permits = async { (endpoint.deliveries.acquire().await, gateway.events.sending.acquire().await) };
+    let Ok((Ok(_permit), _sending)) = tokio::time::timeout(gateway.limits.slot_timeout, permits).await else {
         return EventAttempt::Final(DeliveryOutcome::Overloaded);
     };
     let _slot = match function {

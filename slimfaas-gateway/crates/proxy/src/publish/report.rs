@@ -9,7 +9,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_telemetry::events::DeliveryOutcome;
 use tokio::sync::mpsc;
 
-use super::delivery::DeliveryTarget;
+use super::DeliveryTarget;
 use crate::body::Body;
 use crate::events::prefer::Preferences;
 
@@ -103,7 +103,7 @@ pub(super) async fn answer(
     response
 }
 
-/// Whether all deliveries ended within `wait`.
+/// Collects reports, and returns whether all deliveries ended within `wait`.
 async fn collect(
     deliveries: &mut Vec<DeliveryReport>,
     reports: &mut mpsc::UnboundedReceiver<DeliveryReport>,

@@ -17,43 +17,36 @@ use slimfaas_runtime::net::{self, TcpStream};
 use slimfaas_table::view::Endpoint;
 
 use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
-use super::pool::{Pool, PoolLimits, PooledConnection};
-use crate::body::{BodyFault, RequestBody};
+use super::pool::{H1, Pool, PoolLimits, PooledConnection};
 use crate::io::poll_write_all;
+use crate::request_body::{BodyFault, RequestBody};
 
-/// How long other endpoints are preferred after a refused connection.
+/// Time for which other endpoints are preferred after a refused connection.
 const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
 /// Data up to this size is copied for a client that may read slowly, which frees the rest of its buffer.
 const COPIED_BYTES_MAX: usize = 4 * 1024;
 
-/// One connection.
-pub(crate) struct H1 {
-    stream: TcpStream,
-    /// Received, and not taken yet.
-    pub(super) input: BytesMut,
-}
-
 /// A request that can be sent over HTTP/1.1, to one endpoint after the other.
 pub(crate) trait H1Request {
-    /// What it needs to know of its response.
+    /// The form in which the caller needs the response head.
     type Head;
 
     fn method(&self) -> &Method;
 
-    /// Whether it is idempotent (RFC 9110 §9.2.2) and can be sent again.
+    /// Returns whether it is idempotent (RFC 9110 §9.2.2) and can be sent again.
     fn is_repeatable(&self) -> bool;
 
     /// The bytes for this endpoint, and the body.
-    fn upload(&mut self, endpoint: &Endpoint) -> Upload;
+    fn upload(&mut self, endpoint: &Endpoint) -> H1Upload;
 
-    /// Nothing of it was sent.
-    fn take_back(&mut self, unsent: Upload);
+    /// Takes back an upload of which nothing was sent.
+    fn take_back(&mut self, unsent: H1Upload);
 
     fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Self::Head, Malformed>;
 }
 
-/// Why there is no response.
+/// The reason why an HTTP/1.1 request got no response.
 pub(crate) enum H1Failure {
     /// Nothing of the request was sent.
     Unsent,
@@ -116,7 +109,7 @@ pub(crate) async fn send<R: H1Request>(
 
 enum ExchangeFailure {
     Unsent,
-    /// Before the first byte of a response.
+    /// The connection closed before the first byte of a response.
     Closed,
     Malformed,
     Body(BodyFault),
@@ -129,25 +122,11 @@ impl From<Malformed> for ExchangeFailure {
 }
 
 impl H1 {
-    pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, input: BytesMut::new() }
-    }
-
-    /// Whether the server has kept the connection open, and silent, since its last use. A system call only if not.
-    fn is_usable(&self) -> bool {
-        matches!(self.stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
-    }
-
-    /// Its stream, and what was received already.
-    pub(super) fn into_parts(self) -> (TcpStream, Bytes) {
-        (self.stream, self.input.freeze())
-    }
-
     async fn exchange<R: H1Request>(
         &mut self,
         pool: &Pool,
         request: &mut R,
-        upload: &mut Upload,
+        upload: &mut H1Upload,
     ) -> Result<(R::Head, BodyFraming, bool), ExchangeFailure> {
         poll_fn(|cx| {
             // The response may come before all of the request was sent.
@@ -188,13 +167,13 @@ impl H1 {
 }
 
 /// A request on its way to a function.
-pub(crate) struct Upload {
+pub(crate) struct H1Upload {
     /// The head, or the line before a chunk.
     start: BytesMut,
     data: Bytes,
     /// The line break after a chunk.
     end: &'static [u8],
-    /// `None`: all of it is in `data`.
+    /// The streamed rest of the body; `None` if all of it is in `data`.
     body: Option<Box<UploadBody>>,
     /// Nothing follows after `end`.
     is_last: bool,
@@ -204,25 +183,25 @@ pub(crate) struct Upload {
 
 struct UploadBody {
     frames: RequestBody,
-    /// What `Content-Length` promises and `frames` has not given yet; `None`: in chunks.
+    /// Bytes of `Content-Length` that `frames` has not yielded yet; `None` for a chunked body.
     left: Option<u64>,
     /// The trailers that the head announces.
     trailers: Vec<http::HeaderName>,
 }
 
 enum UploadFault {
-    /// The server takes no more. It may have answered already.
+    /// Writing to the server failed. It may have responded already.
     Connection,
     Body(BodyFault),
 }
 
-impl Upload {
+impl H1Upload {
     /// A request whose body is in memory.
     pub(crate) fn whole(head: BytesMut, body: Bytes) -> Self {
         Self { start: head, data: body, end: b"", body: None, is_last: true, is_begun: false }
     }
 
-    /// `length`: `None` sends the body in chunks.
+    /// Creates a request with a streamed body of `length` bytes; `None` selects chunked encoding.
     pub(crate) fn streamed(
         head: BytesMut,
         frames: RequestBody,
@@ -299,7 +278,7 @@ impl Upload {
         Ok(())
     }
 
-    /// The body has ended.
+    /// Ends the body, with the last chunk and trailers if it is chunked.
     fn finish(&mut self, trailers: HeaderMap) -> Result<(), UploadFault> {
         let Some(UploadBody { left, trailers: announced, .. }) = self.body.as_deref() else { return Ok(()) };
         if left.is_some() {
@@ -316,15 +295,19 @@ impl Upload {
     }
 }
 
-/// Why a response ended early.
+/// The reason why a response ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum ResponseFault {
+    /// The connection closed before the end of the body.
     #[error("the function closed the connection")]
     Closed,
+    /// The chunked encoding is invalid.
     #[error(transparent)]
     Malformed(#[from] Malformed),
+    /// The request body failed while the response was being relayed.
     #[error("the client did not send the whole request")]
     Request(#[source] BodyFault),
+    /// The HTTP/2 stream failed.
     #[error(transparent)]
     Http2(#[from] hyper::Error),
 }
@@ -332,14 +315,14 @@ pub enum ResponseFault {
 /// The body of a response, with its connection.
 pub(crate) struct H1Body {
     connection: PooledConnection,
-    /// What is left of the request.
-    upload: Option<Box<Upload>>,
+    /// The unsent rest of the request.
+    upload: Option<Box<H1Upload>>,
     framing: BodyFraming,
     keeps_open: bool,
 }
 
 impl H1Body {
-    /// What comes next. Data stays for [`Self::data`]. It is never empty.
+    /// Returns the next part of the body. Data is never empty, and stays buffered for [`Self::data`].
     pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, ResponseFault>> {
         self.poll_upload(cx)?;
         let PooledConnection { connection, pool, .. } = &mut self.connection;
@@ -358,7 +341,7 @@ impl H1Body {
         }
     }
 
-    /// Whether a part of the request was not sent yet.
+    /// Returns whether a part of the request was not sent yet.
     pub(crate) fn is_uploading(&self) -> bool {
         self.upload.is_some()
     }
@@ -380,7 +363,7 @@ impl H1Body {
         &self.connection.connection.input[..bytes]
     }
 
-    /// Removes so much data.
+    /// Consumes `bytes` of data.
     pub(crate) fn skip(&mut self, bytes: usize) {
         self.connection.connection.input.advance(bytes);
         self.framing.take(bytes);

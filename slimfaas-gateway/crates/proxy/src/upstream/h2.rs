@@ -13,7 +13,7 @@ use slimfaas_table::view::Endpoint;
 use super::pool::Pool;
 use super::response::FunctionBody;
 use super::{ForwardFailure, Outbound, body_failure, failure_of, h1};
-use crate::body::RequestBody;
+use crate::request_body::RequestBody;
 
 /// Runs hyper's tasks on this core.
 #[derive(Clone, Copy)]

@@ -1,6 +1,6 @@
 //! The head of a response over HTTP/1.1, and where its body ends (RFC 9112 §6.3). Pure.
 //!
-//! A response that can be read in two ways is refused: its connection could carry the next one.
+//! An ambiguous response is rejected, since it could desynchronize a reused connection.
 
 use std::mem::MaybeUninit;
 
@@ -8,57 +8,74 @@ use bytes::{Buf as _, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use httparse::{Header, ParserConfig, Status};
 
-/// Of one response; hyper has the same limit for requests.
+/// Maximum number of headers in a response; hyper has the same limit for requests.
 const HEADERS_MAX: usize = 100;
 
-/// Of a chunk's size with its extensions, or of all trailers.
+/// Maximum bytes of a chunk-size line with its extensions, or of all trailers.
 const FRAMING_BYTES_MAX: usize = 16 * 1024;
 
+/// The response is invalid or ambiguous HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the function sent invalid HTTP")]
 pub struct Malformed;
 
 /// A response's head. Its names are as the function has written them.
 pub struct ResponseHead<'h, 'b> {
+    /// The status code.
     pub status: StatusCode,
+    /// The reason phrase.
     pub reason: &'b str,
+    /// All headers, in the order received.
     pub headers: &'h [Header<'b>],
+    /// The framing of the body that follows.
     pub body: BodyFraming,
-    /// As the head has it, which may be that of a body that does not follow.
+    /// The value of `Content-Length`, even if no body follows.
     pub length: Option<u64>,
     /// The connection can be used again after the body.
     pub keeps_open: bool,
-    /// `Connection` lists headers that end here.
+    /// `Connection` lists further hop-by-hop headers.
     pub lists_headers: bool,
 }
 
-/// What is left of a body.
+/// The framing of the unread rest of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyFraming {
+    /// This many bytes remain.
     Length(u64),
+    /// The body is chunked.
     Chunks(ChunkState),
+    /// The body ends when the connection closes.
     UntilClose,
 }
 
+/// The position of the decoder in a chunked body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkState {
+    /// A chunk-size line comes next.
     Size,
     /// Bytes of this chunk that are left.
     Data(u64),
+    /// The trailer section comes next.
     Trailers,
 }
 
-/// What comes next in a body.
+/// The next part of a body.
 #[derive(Debug, PartialEq, Eq)]
 pub enum BodyPart {
-    /// So many bytes of data; none: more has to arrive.
+    /// This many bytes of data are available; zero means that more input is needed.
     Data(usize),
+    /// The trailers that end a chunked body.
     Trailers(HeaderMap),
+    /// The body is complete.
     End,
 }
 
 /// Parses the head of a response to `method`, and returns its length and what `read` makes of it. `None`: it is
 /// incomplete.
+///
+/// # Errors
+///
+/// Fails if the head is invalid, its framing is ambiguous, or `read` fails.
 pub fn read_response<T>(
     input: &[u8],
     method: &Method,
@@ -89,7 +106,7 @@ pub fn read_response<T>(
         .map(|read| Some((length, read)))
 }
 
-/// What a response's headers say about its connection and its body.
+/// The connection options and framing that a response's headers declare.
 struct ConnectionScan {
     keeps_open: bool,
     lists_headers: bool,
@@ -137,18 +154,23 @@ impl ConnectionScan {
     }
 }
 
-/// A plain number: servers disagree on other forms, such as `+5` or `5, 5`.
+/// Parses a length of digits only: servers disagree on other forms, such as `+5` or `5, 5`.
 pub(crate) fn parse_length(value: &[u8]) -> Option<u64> {
     let is_plain = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(value).ok().filter(|_| is_plain)?.parse().ok()
 }
 
 impl BodyFraming {
+    /// Returns whether the body is complete.
     pub fn is_over(self) -> bool {
         self == Self::Length(0)
     }
 
     /// Removes framing from the start of `input` and returns what comes next. Data stays there for [`Self::take`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chunked encoding is invalid or ambiguous, or its framing exceeds the size limit.
     pub fn next(&mut self, input: &mut BytesMut) -> Result<BodyPart, Malformed> {
         loop {
             let state = match self {
@@ -201,7 +223,7 @@ impl BodyFraming {
         }
     }
 
-    /// So many bytes of data were removed from the input.
+    /// Records that `bytes` of data were removed from the input.
     pub fn take(&mut self, bytes: usize) {
         if let Self::Length(left) | Self::Chunks(ChunkState::Data(left)) = self {
             *left -= bytes as u64;
@@ -209,17 +231,17 @@ impl BodyFraming {
     }
 }
 
-/// Whether a line ends without a carriage return, which some parsers ignore.
+/// Returns whether a line ends without a carriage return, which some parsers ignore.
 fn has_other_line_end(lines: &[u8]) -> bool {
     lines.first() == Some(&b'\n') || lines.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r')
 }
 
-/// Of `left` bytes, those that have arrived.
+/// Returns how many of the `left` bytes have arrived.
 fn available(left: u64, input: &BytesMut) -> usize {
     usize::try_from(left).unwrap_or(usize::MAX).min(input.len())
 }
 
-/// More has to arrive, unless there is too much already.
+/// Asks for more input, unless the framing already exceeds its limit.
 fn more(input: &BytesMut) -> Result<BodyPart, Malformed> {
     if input.len() > FRAMING_BYTES_MAX { Err(Malformed) } else { Ok(BodyPart::Data(0)) }
 }
@@ -236,11 +258,25 @@ fn owned(header: &Header<'_>) -> Result<(HeaderName, HeaderValue), Malformed> {
     HeaderValue::from_bytes(header.value).map(|value| (name, value)).map_err(|_invalid| Malformed)
 }
 
+/// The headers of a response. Their values share one piece of memory.
+pub(crate) fn header_map(head: &ResponseHead<'_, '_>) -> Result<HeaderMap, Malformed> {
+    let mut values = BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
+    head.headers.iter().for_each(|header| values.extend_from_slice(header.value));
+    let mut values = values.freeze();
+    let mut map = HeaderMap::with_capacity(head.headers.len());
+    for header in head.headers {
+        let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
+        let value = HeaderValue::from_maybe_shared(values.split_to(header.value.len()));
+        map.append(name, value.map_err(|_invalid| Malformed)?);
+    }
+    Ok(map)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Framing, whether the connection stays open, and the rest of the input.
+    /// Returns the framing, and whether the connection stays open.
     fn read(method: &Method, input: &str) -> Result<Option<(BodyFraming, bool)>, Malformed> {
         let read = |head: &ResponseHead<'_, '_>| Ok((head.body, head.keeps_open));
         Ok(read_response(input.as_bytes(), method, read)?.map(|(_length, read)| read))
@@ -260,7 +296,7 @@ mod tests {
         check("Content-Length: 5, 5\r\n", Ok((BodyFraming::Length(5), true)));
         check("Content-Length: 0\r\nConnection: Close\r\n", Ok((BodyFraming::Length(0), false)));
         check("Transfer-Encoding: chunked\r\n", Ok((chunks, true)));
-        // The length may have fooled someone on the way.
+        // An intermediary may have used the length.
         check("Transfer-Encoding: chunked\r\nContent-Length: 5\r\n", Ok((chunks, false)));
         check("Connection: keep-alive\r\n", Ok((BodyFraming::UntilClose, false)));
         check(

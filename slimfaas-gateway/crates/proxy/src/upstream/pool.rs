@@ -2,15 +2,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use hyper::client::conn::http2::SendRequest;
 use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::net::TcpStream;
 
-use super::h1::H1;
-use crate::body::RequestBody;
 use crate::io::ReadBuffers;
+use crate::request_body::RequestBody;
 
 /// Limits of a pool and of its connections.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +26,7 @@ pub(crate) struct PoolLimits {
     pub(crate) header_bytes: usize,
 }
 
-/// Looks for idle connections within their timeout.
+/// Number of sweeps for idle connections per idle timeout.
 const SWEEPS: u32 = 8;
 
 /// The connections of one core.
@@ -36,6 +38,29 @@ pub(crate) struct Pool {
     idle: Cell<usize>,
     h2: RefCell<BTreeMap<u64, SharedConnection>>,
     sweeping: Cell<bool>,
+}
+
+/// An HTTP/1.1 connection to a function.
+pub(crate) struct H1 {
+    pub(super) stream: TcpStream,
+    /// Bytes that were received and not consumed yet.
+    pub(super) input: BytesMut,
+}
+
+impl H1 {
+    pub(super) fn new(stream: TcpStream) -> Self {
+        Self { stream, input: BytesMut::new() }
+    }
+
+    /// Returns whether the connection is still open and has no unexpected data. An idle socket needs no system call.
+    pub(super) fn is_usable(&self) -> bool {
+        matches!(self.stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Returns the stream and the bytes already received.
+    pub(super) fn into_parts(self) -> (TcpStream, Bytes) {
+        (self.stream, self.input.freeze())
+    }
 }
 
 struct IdleConnection {
@@ -111,8 +136,8 @@ impl Pool {
         self.start_sweeping();
     }
 
-    /// Has the next request open an HTTP/2 connection: the function may have disappeared, and only the system's timeouts,
-    /// of many minutes, would say so. Running requests keep theirs.
+    /// Makes the next request open a new HTTP/2 connection: the function may have disappeared, which TCP timeouts would
+    /// take many minutes to detect. Requests in flight keep their connection.
     pub(super) fn stop_sharing(&self, endpoint: u64) {
         self.h2.borrow_mut().remove(&endpoint);
     }
@@ -123,7 +148,8 @@ impl Pool {
         }
     }
 
-    /// Closes idle connections soon after their timeout, before their servers do. The task runs while the pool has connections.
+    /// Closes idle connections soon after their timeout, before their servers do. The task runs while the pool has
+    /// connections.
     #[expect(clippy::disallowed_methods, reason = "ends by itself within the idle timeout, and holds no request")]
     fn spawn_sweep(self: &Rc<Self>) {
         let pool = Rc::clone(self);
@@ -138,7 +164,7 @@ impl Pool {
         });
     }
 
-    /// Returns whether connections are left.
+    /// Closes expired connections, and returns whether any are left.
     fn sweep(&self, now: Instant) -> bool {
         let mut idle = self.h1.borrow_mut();
         idle.retain(|_, kept| {

@@ -6,21 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
-use http::{Response, Version, request, response};
+use http::{Response, Version, request};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use slimfaas_runtime::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::h1::H1Body;
-use crate::body::Body;
-use crate::outcome::RequestOutcome;
-use crate::slot::Slot;
 
-/// How long the other side may still send after one side has closed, so that an idle peer does not keep the slot.
+/// Time for which one side may still send after the other has closed, so that an idle peer does not keep the slot.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// For the last data of a function, after the client's direction has failed.
+/// Maximum wait for a function's last data after the client's direction has failed.
 const LAST_DATA: Duration = Duration::from_secs(1);
 
 /// The protocol that the client asked for, kept while the connection headers are removed.
@@ -28,15 +25,15 @@ const LAST_DATA: Duration = Duration::from_secs(1);
 struct RequestedUpgrade(HeaderValue);
 
 /// Both ends of an upgraded connection.
-pub(super) struct Tunnel {
-    client: OnUpgrade,
-    function: TcpStream,
-    /// What the function sent right after its response.
-    ahead: Bytes,
-    protocol: HeaderValue,
+pub(crate) struct Tunnel {
+    pub(crate) client: OnUpgrade,
+    pub(crate) function: TcpStream,
+    /// Bytes that the function sent right after its response head.
+    pub(crate) ahead: Bytes,
+    pub(crate) protocol: HeaderValue,
 }
 
-/// Allowed without an annotation.
+/// The only upgrade protocol that is allowed without an annotation.
 const WEBSOCKET: &str = "websocket";
 
 /// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket or one of `others`.
@@ -72,7 +69,7 @@ pub(super) fn announce(head: &mut request::Parts) -> Option<HeaderValue> {
 }
 
 impl Tunnel {
-    /// After the function's 101. `None`: the client's connection cannot switch.
+    /// Creates the tunnel after the function's 101. Returns `None` if the client's connection cannot be upgraded.
     pub(super) fn new(
         request: &mut request::Parts,
         response: &Response<()>,
@@ -84,32 +81,10 @@ impl Tunnel {
         let (function, ahead) = body.into_connection().into_parts();
         Some(Self { client, function, ahead, protocol })
     }
-
-    /// The 101 for the client. The tunnel starts once it is sent.
-    #[expect(clippy::disallowed_methods, reason = "ends with either of its two connections, or with the core")]
-    pub(super) fn open(self, mut head: response::Parts, slot: Slot, outcome: RequestOutcome) -> Response<Body> {
-        head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        head.headers.insert(header::UPGRADE, self.protocol);
-        let (client, function, ahead) = (self.client, self.function, self.ahead);
-        let holder = outcome.holder();
-        let relaying = tokio::task::spawn_local(async move {
-            let _slot = slot;
-            let Ok(client) = client.await else { return };
-            let mut drain = outcome.drain();
-            let ended = tokio::select! {
-                biased; // received data is forwarded first
-                ended = relay(client, function, &ahead) => ended,
-                () = drain.forced() => Ok(()),
-            };
-            outcome.tunnel_ended(ended);
-        });
-        holder.served_by(relaying.abort_handle());
-        Response::from_parts(head, Body::empty())
-    }
 }
 
 /// Copies both ways until both sides have closed, or [`LINGER`] after one has.
-async fn relay(client: Upgraded, function: TcpStream, ahead: &[u8]) -> io::Result<()> {
+pub(crate) async fn relay(client: Upgraded, function: TcpStream, ahead: &[u8]) -> io::Result<()> {
     let (from_client, to_client) = split(TokioIo::new(client));
     let (from_function, to_function) = function.into_split();
     let up = one_way(from_client, to_function);

@@ -14,27 +14,45 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
+/// A buffered response from a gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayResponse {
+    /// HTTP status code.
     pub status: StatusCode,
+    /// Response body, at most 16 MiB.
     pub body: Bytes,
 }
 
+/// The reason why a request to a gateway failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
+    /// The URL is not of the form `http://host:port`.
     #[error("{0} is not a valid gateway address: use http://host:port")]
     Url(Uri),
+    /// The connection could not be established.
     #[error("failed to connect to the gateway at {address}: {source} (check that it runs)")]
-    Connect { address: Address, source: std::io::Error },
+    Connect {
+        /// Address of the gateway.
+        address: Address,
+        /// Error from name resolution or from the socket.
+        source: std::io::Error,
+    },
+    /// The connection failed during the request.
     #[error("the connection to the gateway failed: {0}")]
     Exchange(#[from] hyper::Error),
+    /// The response body is incomplete or too large.
     #[error("failed to read the gateway's response: {0}")]
     Response(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The response did not complete within this timeout.
     #[error("the gateway did not respond within {0:?}")]
     Timeout(Duration),
 }
 
-/// The address of a gateway, and the `Host` header of requests to it.
+/// Returns the address of a gateway, and the `Host` header of requests to it.
+///
+/// # Errors
+///
+/// Fails unless the URL is `http://host[:port]`, without path and query.
 pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
     let refused = || ClientError::Url(gateway.clone());
     let is_plain = gateway.path_and_query().is_none_or(|path| path == "/");
@@ -45,6 +63,10 @@ pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
 }
 
 /// Sends one request, and reads the response.
+///
+/// # Errors
+///
+/// Fails on connection errors, after `timeout`, and if the response body exceeds 16 MiB.
 pub async fn send(
     address: &Address,
     request: Request<Full<Bytes>>,

@@ -5,14 +5,18 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-/// As numbers in the table.
+// TCP states, as `/proc/net/tcp` encodes them.
 const ESTABLISHED: &str = "01";
 const SYN_RECV: &str = "03";
-/// The client sends nothing more, but may wait for an answer.
+/// The client has closed its side, but may still wait for a response.
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// To any server in the network of a process. `proc` is the machine's procfs.
+/// Counts the inbound connections in the network namespace of a process. `proc` is the host's procfs.
+///
+/// # Errors
+///
+/// Fails if the socket table cannot be read, for example because the process has exited.
 pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
     let mut open = BTreeMap::<u16, usize>::new();
     let mut served = BTreeSet::new();
@@ -26,7 +30,12 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
     Ok(open.into_iter().filter(|(port, _)| served.contains(port)).map(|(_, count)| count).sum())
 }
 
-/// TCP sockets in the network of a process, those of its servers included. Costs far less than to count connections.
+/// Counts the TCP sockets in the network namespace of a process, including listeners. This is much cheaper than
+/// counting connections.
+///
+/// # Errors
+///
+/// Fails if `sockstat` cannot be read, for example because the process has exited.
 pub fn sockets_of(proc: &Path, process: u32) -> io::Result<u64> {
     let dir = proc.join(process.to_string()).join("net");
     // Without IPv6, the second file does not exist.
@@ -35,13 +44,17 @@ pub fn sockets_of(proc: &Path, process: u32) -> io::Result<u64> {
     Ok(sockets(&text))
 }
 
-/// Of lines such as `TCP: inuse 8 orphan 0 …`.
+/// Sums the `inuse` counts of lines such as `TCP: inuse 8 orphan 0 …`.
 fn sockets(text: &str) -> u64 {
     let counts = text.lines().filter_map(|line| line.strip_prefix("TCP").and_then(|line| line.split_once("inuse ")));
     counts.filter_map(|(_, counts)| counts.split(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// To a port of this machine.
+/// Counts the open connections to a local port.
+///
+/// # Errors
+///
+/// Fails if `/proc/self/net/tcp` cannot be read.
 pub fn to_port(port: u16) -> io::Result<usize> {
     // While connections come and go, the kernel can list one several times.
     let mut clients = BTreeSet::new();
@@ -53,8 +66,8 @@ pub fn to_port(port: u16) -> io::Result<usize> {
     Ok(clients.len())
 }
 
-/// Calls `visit` with the local port, the state and the other address of each TCP socket in the network of a process. Line
-/// by line: the kernel's table has 150 bytes for each.
+/// Calls `visit` with the local port, state and remote address of each TCP socket in the network namespace of a
+/// process. Streams the table, which has 150 bytes per socket.
 fn each_socket(proc: &Path, process: &str, mut visit: impl FnMut(u16, &str, &str)) -> io::Result<()> {
     for (name, may_be_missing) in [("tcp", false), ("tcp6", true)] {
         let file = match File::open(proc.join(process).join("net").join(name)) {
@@ -73,7 +86,7 @@ fn each_socket(proc: &Path, process: &str, mut visit: impl FnMut(u16, &str, &str
     Ok(())
 }
 
-/// Of a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
+/// Parses local port, state and remote address from a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
 fn socket(line: &str) -> Option<(u16, &str, &str)> {
     let mut words = line.split_whitespace().skip(1);
     let (_, port) = words.next()?.rsplit_once(':')?;
@@ -107,7 +120,7 @@ mod tests {
         };
         check(&[], 0);
         check(&[server], 0);
-        // Of the pod itself, to a database.
+        // An outbound connection to a database.
         check(&[server, "0200000A:D431 0300000A:1538 01"], 0);
         check(&[server, "0000000000000000FFFF00000200000A:1F90 0000000000000000FFFF00000300000A:D431 01"], 1);
         check(&[server, "0200000A:1F90 0300000A:D431 08", "0200000A:1F90 0300000A:D432 03"], 2);

@@ -13,48 +13,56 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
+/// A pooling HTTP client for `http` and `https` URLs, with request bodies of type `B`.
 pub type HttpsClient<B> = Client<HttpsConnector<HttpConnector>, B>;
 
-/// Who must have signed a server's certificate.
+/// The root certificates that a client trusts.
 #[derive(Clone, Copy, Debug)]
-pub enum Authorities<'a> {
-    /// One that this machine trusts.
-    Known,
-    /// One in this PEM file.
-    In(&'a Path),
-    /// No server with TLS is called.
+pub enum TrustRoots<'a> {
+    /// Trusts the system's CA store.
+    System,
+    /// Trusts the CAs in this PEM file.
+    File(&'a Path),
+    /// Trusts no CA, for clients that only use cleartext HTTP.
     None,
 }
 
+/// A failure to load root certificates.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum TrustRootsError {
+    /// The CA file is unreadable, malformed or empty.
     #[error("{0} (it must be a PEM file)")]
     File(String),
+    /// The system's CA store cannot be loaded.
     #[error(transparent)]
-    Machine(io::Error),
+    System(io::Error),
 }
 
-/// A client with one connection for each request at a time. `is_http2`: it speaks nothing else.
-pub fn client<B>(authorities: Authorities<'_>, is_http2: bool) -> Result<HttpsClient<B>, AuthorityError>
+/// Builds a client that speaks only HTTP/2 if `is_http2` is set, and only HTTP/1.1 otherwise.
+///
+/// # Errors
+///
+/// Fails if the root certificates cannot be loaded.
+pub fn client<B>(roots: TrustRoots<'_>, is_http2: bool) -> Result<HttpsClient<B>, TrustRootsError>
 where
     B: Body + Send,
     B::Data: Send,
 {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
-    let mut tls = tls(authorities)?;
+    let mut tls = tls(roots)?;
     tls.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
     Ok(Builder::new(TokioExecutor::new()).http2_only(is_http2).build((connector, tls).into()))
 }
 
-fn tls(authorities: Authorities<'_>) -> Result<ClientConfig, AuthorityError> {
+fn tls(roots: TrustRoots<'_>) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has the default versions");
-    let builder = match authorities {
-        Authorities::Known => builder.with_native_roots().map_err(AuthorityError::Machine)?,
-        Authorities::In(file) => builder.with_root_certificates(read(file).map_err(AuthorityError::File)?),
-        Authorities::None => builder.with_root_certificates(RootCertStore::empty()),
+    let builder = match roots {
+        TrustRoots::System => builder.with_native_roots().map_err(TrustRootsError::System)?,
+        TrustRoots::File(file) => builder.with_root_certificates(read(file).map_err(TrustRootsError::File)?),
+        TrustRoots::None => builder.with_root_certificates(RootCertStore::empty()),
     };
     Ok(builder.with_no_client_auth())
 }
@@ -64,5 +72,5 @@ fn read(file: &Path) -> Result<RootCertStore, String> {
     for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
         roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
     }
-    if roots.is_empty() { Err("it has none".to_owned()) } else { Ok(roots) }
+    if roots.is_empty() { Err("no certificates found".to_owned()) } else { Ok(roots) }
 }

@@ -8,11 +8,15 @@ use slimfaas_ebpf::contract::{CallerReply, SOCKOPT_CALLER, SOCKOPT_LEVEL};
 
 const REPLY_LEN: usize = size_of::<CallerReply>();
 
-/// The caller of an accepted connection as the kernel identified it; `None` without a node agent's programs.
+/// Returns the caller of an accepted connection, or `None` without a node agent's eBPF programs.
+///
+/// # Errors
+///
+/// Fails if `getsockopt` fails for another reason than an unknown option.
 pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
     let mut reply = [0_u8; REPLY_LEN];
-    let mut len = libc::socklen_t::try_from(REPLY_LEN).expect("a reply has some bytes");
-    // SAFETY: the socket is open, and the kernel writes at most `len` bytes to where there are as many.
+    let mut len = libc::socklen_t::try_from(REPLY_LEN).expect("the size fits socklen_t");
+    // SAFETY: the socket is open, and the kernel writes at most `len` bytes, the size of `reply`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -34,13 +38,17 @@ pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
     }
 }
 
-/// Makes the kernel keep the SYN of accepted connections, in which the agent's programs find the caller. Needs some
-/// hundred bytes per connection and no privilege.
+/// Makes the kernel save the SYN of accepted connections, from which the eBPF programs read the caller. Costs a few
+/// hundred bytes per connection and needs no privilege.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects `TCP_SAVE_SYN`.
 pub fn keep_syns(socket: &impl AsFd) -> io::Result<()> {
     const TCP_SAVE_SYN: libc::c_int = 27;
     let on: libc::c_int = 1;
-    let len = libc::socklen_t::try_from(size_of_val(&on)).expect("a number has some bytes");
-    // SAFETY: the socket is open, and the kernel reads the bytes of one number.
+    let len = libc::socklen_t::try_from(size_of_val(&on)).expect("the size fits socklen_t");
+    // SAFETY: the socket is open, and the kernel reads `len` bytes, the size of `on`.
     let result = unsafe {
         libc::setsockopt(
             socket.as_fd().as_raw_fd(),
@@ -53,13 +61,17 @@ pub fn keep_syns(socket: &impl AsFd) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Bytes that the peer has acknowledged on this connection.
+/// Returns the number of bytes that the peer has acknowledged on this connection.
+///
+/// # Errors
+///
+/// Fails if `TCP_INFO` cannot be read.
 pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
     /// The offset of `tcpi_bytes_acked` in the kernel's `struct tcp_info` (since Linux 4.1); libc's struct is shorter.
     const BYTES_ACKED: usize = 120;
     let mut info = [0_u8; BYTES_ACKED + size_of::<u64>()];
     let mut len = libc::socklen_t::try_from(info.len()).expect("a small length");
-    // SAFETY: the socket is open, and the kernel writes at most `len` bytes to where there are as many.
+    // SAFETY: the socket is open, and the kernel writes at most `len` bytes, the size of `info`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -72,7 +84,7 @@ pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
     if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(u64::from_ne_bytes(*info.last_chunk().expect("it is longer")))
+    Ok(u64::from_ne_bytes(*info.last_chunk().expect("the buffer ends with the field")))
 }
 
 #[cfg(test)]
@@ -82,9 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_an_agent_there_is_no_answer() {
+    fn identifies_no_workload_without_an_agent() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
-        keep_syns(&listener).expect("any process may");
+        keep_syns(&listener).expect("no privilege is needed");
         let client = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (accepted, _) = listener.accept().expect("the connection");
         for stream in [&client, &accepted] {
@@ -96,17 +108,17 @@ mod tests {
     }
 
     #[test]
-    fn what_the_peer_has_received_is_acknowledged() {
+    fn counts_acknowledged_bytes() {
         use std::io::{Read as _, Write as _};
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
         let mut client = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (mut accepted, _) = listener.accept().expect("the connection");
         let before = acknowledged(&accepted).expect("a count");
-        accepted.write_all(&[7; 1000]).expect("room for it");
-        client.read_exact(&mut [0; 1000]).expect("all of it");
+        accepted.write_all(&[7; 1000]).expect("the write succeeds");
+        client.read_exact(&mut [0; 1000]).expect("the read succeeds");
         // An acknowledgement may be delayed, but not beyond the next packet the other way.
-        client.write_all(b"x").expect("room for it");
-        accepted.read_exact(&mut [0]).expect("it");
+        client.write_all(b"x").expect("the write succeeds");
+        accepted.read_exact(&mut [0]).expect("the read succeeds");
         assert_eq!(acknowledged(&accepted).expect("a count") - before, 1000);
     }
 }

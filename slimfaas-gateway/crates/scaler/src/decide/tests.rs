@@ -16,8 +16,8 @@ fn spec(replicas_min: u32, replicas_at_start: u32) -> FunctionSpec {
 }
 
 /// A function that has been known for long, has no replicas and was never called.
-fn quiet(spec: &FunctionSpec) -> Reading<'_> {
-    Reading {
+fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
+    ScaleInput {
         spec,
         replicas_requested: 0,
         replicas_ready: 0,
@@ -39,7 +39,7 @@ fn quiet(spec: &FunctionSpec) -> Reading<'_> {
     }
 }
 
-/// The demand rule wants so many replicas.
+/// Returns a recommendation of the demand rule for `replicas`.
 fn demand(replicas: u32, next: Option<u64>) -> Option<Needed> {
     let reason = DemandReason::Load;
     let because = DemandSummary { reason, calls_per_minute: 600, call_millis: 500, slots_per_replica: 2 };
@@ -56,7 +56,7 @@ fn dependent() -> FunctionId {
 
 /// The decision for a quiet function of this spec after `change`, as (replicas, reason, seconds to the deadline).
 #[track_caller]
-fn check(spec: &FunctionSpec, change: impl FnOnce(&mut Reading<'_>), expected: (u32, &str, Option<u64>)) {
+fn check(spec: &FunctionSpec, change: impl FnOnce(&mut ScaleInput<'_>), expected: (u32, &str, Option<u64>)) {
     let mut reading = quiet(spec);
     change(&mut reading);
     let decision = decide(&reading);
@@ -65,7 +65,7 @@ fn check(spec: &FunctionSpec, change: impl FnOnce(&mut Reading<'_>), expected: (
 }
 
 #[test]
-fn what_is_not_needed_goes_to_the_minimum() {
+fn unneeded_function_scales_to_the_minimum() {
     check(&spec(0, 1), |_| {}, (0, "idle", None));
     check(&spec(0, 1), |r| r.replicas_requested = 3, (0, "idle", None));
     check(&spec(2, 1), |r| r.replicas_requested = 5, (2, "idle", None));
@@ -82,7 +82,7 @@ fn a_minimum_is_reached_without_any_call() {
 fn a_call_wakes_and_keeps_awake_for_the_timeout() {
     check(&spec(0, 2), |r| r.since_call = Some(secs(0)), (2, "call", Some(300)));
     let called = |age: Duration| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             r.since_call = Some(age);
             r.replicas_requested = 2;
         }
@@ -102,7 +102,7 @@ fn waiting_requests_wake_whatever_the_last_call() {
 
 #[test]
 fn nothing_goes_down_while_a_request_is_answered() {
-    let busy = |r: &mut Reading<'_>| {
+    let busy = |r: &mut ScaleInput<'_>| {
         r.in_flight = 1;
         r.replicas_requested = 3;
         r.since_call = Some(secs(100_000));
@@ -113,7 +113,7 @@ fn nothing_goes_down_while_a_request_is_answered() {
 #[test]
 fn at_start_below_the_minimum_is_the_minimum() {
     check(&spec(3, 1), |r| r.waiting = 1, (3, "waiting_requests", Some(300)));
-    let below = |r: &mut Reading<'_>| {
+    let below = |r: &mut ScaleInput<'_>| {
         r.replicas_requested = 1;
         r.since_call = Some(secs(10));
     };
@@ -130,7 +130,7 @@ fn at_start_of_zero_is_one_when_needed() {
 #[test]
 fn a_function_at_its_minimum_goes_to_its_start_count_when_called() {
     // Its dependents wait for that count, so it must be reached.
-    let at_min = |r: &mut Reading<'_>| {
+    let at_min = |r: &mut ScaleInput<'_>| {
         r.replicas_requested = 1;
         r.since_call = Some(secs(0));
     };
@@ -140,7 +140,7 @@ fn a_function_at_its_minimum_goes_to_its_start_count_when_called() {
 #[test]
 fn more_than_asked_for_at_start_is_kept_while_needed() {
     let scaled_by_hand = |age| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             r.replicas_requested = 7;
             r.since_call = Some(secs(age));
         }
@@ -151,24 +151,24 @@ fn more_than_asked_for_at_start_is_kept_while_needed() {
 
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
-    let woken = |r: &mut Reading<'_>| {
+    let woken = |r: &mut ScaleInput<'_>| {
         r.schedule = ScheduleAges { since_wake: Some(secs(60)), idle_timeout: None, change_in: Some(secs(86_340)) };
     };
     check(&spec(0, 1), woken, (1, "schedule", Some(240)));
-    let shorter = |r: &mut Reading<'_>| {
+    let shorter = |r: &mut ScaleInput<'_>| {
         r.schedule =
             ScheduleAges { since_wake: Some(secs(60)), idle_timeout: Some(secs(60)), change_in: Some(secs(7)) };
         r.replicas_requested = 1;
     };
     check(&spec(0, 1), shorter, (0, "idle", Some(7)));
     // The timeout may become shorter before it ends.
-    let soon = |r: &mut Reading<'_>| {
+    let soon = |r: &mut ScaleInput<'_>| {
         r.since_call = Some(secs(0));
         r.schedule.change_in = Some(secs(7));
     };
     check(&spec(0, 1), soon, (1, "call", Some(7)));
     // The more recent of the two counts.
-    let both = |r: &mut Reading<'_>| {
+    let both = |r: &mut ScaleInput<'_>| {
         r.since_call = Some(secs(10));
         r.schedule.since_wake = Some(secs(60));
     };
@@ -177,32 +177,32 @@ fn a_schedule_wakes_and_replaces_the_timeout() {
 
 #[test]
 fn dependents_wake_what_they_depend_on() {
-    let waiting = |r: &mut Reading<'_>| r.dependents.waiting = Some(dependent());
+    let waiting = |r: &mut ScaleInput<'_>| r.dependents.waiting = Some(dependent());
     check(&spec(0, 1), waiting, (1, "dependent_waiting default/front", Some(300)));
-    let called = |r: &mut Reading<'_>| r.dependents.called = Some((secs(100), dependent()));
+    let called = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(100), dependent()));
     check(&spec(0, 1), called, (1, "dependent_called default/front", Some(200)));
-    let long_ago = |r: &mut Reading<'_>| r.dependents.called = Some((secs(300), dependent()));
+    let long_ago = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(300), dependent()));
     check(&spec(0, 1), long_ago, (0, "idle", None));
 }
 
 #[test]
 fn any_call_wakes_those_that_ask_for_it() {
-    let any = |r: &mut Reading<'_>| r.since_any_call = Some(secs(1));
+    let any = |r: &mut ScaleInput<'_>| r.since_any_call = Some(secs(1));
     check(&spec(0, 1), any, (0, "idle", None));
     check(&FunctionSpec { wakes_with_any: true, ..spec(0, 1) }, any, (1, "any_called", Some(299)));
 }
 
 #[test]
 fn never_called_counts_as_called_where_the_operator_says_so() {
-    let new = |r: &mut Reading<'_>| {
+    let new = |r: &mut ScaleInput<'_>| {
         r.awake_when_never_called = true;
         r.since_seen = secs(5);
     };
     check(&spec(0, 1), new, (1, "never_called", Some(295)));
-    let later = |r: &mut Reading<'_>| r.awake_when_never_called = true;
+    let later = |r: &mut ScaleInput<'_>| r.awake_when_never_called = true;
     check(&spec(0, 1), later, (0, "idle", None));
     // Once it was called that is what counts.
-    let called = |r: &mut Reading<'_>| {
+    let called = |r: &mut ScaleInput<'_>| {
         new(r);
         r.since_call = Some(secs(400));
     };
@@ -210,9 +210,9 @@ fn never_called_counts_as_called_where_the_operator_says_so() {
 }
 
 #[test]
-fn what_runs_when_first_seen_gets_one_timeout() {
+fn function_found_running_gets_one_timeout() {
     let found = |seen, requested| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             r.since_seen = secs(seen);
             r.replicas_requested = requested;
         }
@@ -227,14 +227,14 @@ fn what_runs_when_first_seen_gets_one_timeout() {
 #[test]
 fn a_dependency_that_is_not_ready_holds_the_start_back() {
     let blocked = |kind| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             r.waiting = 1;
             r.blocked_by = Some(blocker(kind));
         }
     };
     check(&spec(0, 1), blocked(BlockerKind::Function), (0, "blocked_by_dependency mysql", Some(300)));
     check(&spec(0, 1), blocked(BlockerKind::Unknown), (0, "blocked_by_dependency mysql", Some(5)));
-    let mut reading = Reading { waiting: 1, blocked_by: Some(blocker(BlockerKind::Other)), ..quiet(&FUNCTION) };
+    let mut reading = ScaleInput { waiting: 1, blocked_by: Some(blocker(BlockerKind::Other)), ..quiet(&FUNCTION) };
     assert_eq!(decide(&reading).next, Some(Duration::from_millis(200)));
     // It does not stop what runs, nor keep it.
     reading.replicas_requested = 1;
@@ -244,14 +244,14 @@ fn a_dependency_that_is_not_ready_holds_the_start_back() {
     // Nor is a dependency asked for ever when nothing is wanted.
     reading.replicas_requested = 0;
     assert_eq!(decide(&reading).next, None);
-    let below_min = |r: &mut Reading<'_>| r.blocked_by = Some(blocker(BlockerKind::Function));
+    let below_min = |r: &mut ScaleInput<'_>| r.blocked_by = Some(blocker(BlockerKind::Function));
     check(&spec(2, 1), below_min, (0, "blocked_by_dependency mysql", None));
 }
 
 #[test]
 fn demand_adds_and_removes_replicas_while_the_function_is_needed() {
     let busy = |requested, wanted| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             (r.replicas_requested, r.replicas_ready, r.in_flight) = (requested, requested, 1);
             (r.since_call, r.demand) = (Some(secs(0)), demand(wanted, Some(1)));
         }
@@ -261,11 +261,11 @@ fn demand_adds_and_removes_replicas_while_the_function_is_needed() {
     check(&spec(0, 1), busy(4, 4), (4, "busy", Some(1)));
     check(&spec(0, 3), busy(4, 2), (3, "demand", Some(1)));
     // Any gateway may start it, for the reason that it has without the rule.
-    let wakes = |r: &mut Reading<'_>| (r.waiting, r.demand) = (50, demand(5, Some(1)));
+    let wakes = |r: &mut ScaleInput<'_>| (r.waiting, r.demand) = (50, demand(5, Some(1)));
     check(&spec(0, 1), wakes, (5, "waiting_requests", Some(1)));
-    // Idle is idle.
+    // Demand does not keep an idle function awake.
     let idle =
-        |r: &mut Reading<'_>| (r.replicas_requested, r.since_call, r.demand) = (3, Some(TIMEOUT), demand(3, None));
+        |r: &mut ScaleInput<'_>| (r.replicas_requested, r.since_call, r.demand) = (3, Some(TIMEOUT), demand(3, None));
     check(&spec(0, 1), idle, (0, "idle", None));
 }
 
@@ -274,16 +274,17 @@ fn an_autoscaler_decides_between_one_and_many() {
     let spec = spec(0, 3);
     for (is_keda, replicas_min, started, left) in [(false, 5, 5, 0), (false, 0, 3, 2), (true, 1, 3, 2)] {
         let autoscaler = Autoscaler { name: "fib".into(), is_keda, replicas_min };
-        let quiet = || Reading { autoscaler: Some(&autoscaler), ..quiet(&spec) };
-        assert_eq!(decide(&Reading { waiting: 1, ..quiet() }).replicas, started);
-        let busy = Reading { replicas_requested: 2, in_flight: 1, demand: demand(9, Some(1)), ..quiet() };
+        let quiet = || ScaleInput { autoscaler: Some(&autoscaler), ..quiet(&spec) };
+        assert_eq!(decide(&ScaleInput { waiting: 1, ..quiet() }).replicas, started);
+        let busy = ScaleInput { replicas_requested: 2, in_flight: 1, demand: demand(9, Some(1)), ..quiet() };
         let decision = decide(&busy);
         assert_eq!(decision.replicas, 2, "the autoscaler's number stays");
         assert_eq!(decision.demand.map(|(wanted, _)| wanted), Some(9), "it can read ours");
-        let idle = decide(&Reading { replicas_requested: 2, demand: demand(2, None), ..quiet() });
+        let idle = decide(&ScaleInput { replicas_requested: 2, demand: demand(2, None), ..quiet() });
         assert_eq!((idle.replicas, idle.demand.map(|(wanted, _)| wanted)), (left, Some(0)), "{autoscaler}");
         // An autoscaler that follows our number must not stop what runs when the gateway starts.
-        let found = decide(&Reading { replicas_requested: 2, since_seen: secs(0), demand: demand(1, None), ..quiet() });
+        let found =
+            decide(&ScaleInput { replicas_requested: 2, since_seen: secs(0), demand: demand(1, None), ..quiet() });
         assert_eq!((found.replicas, found.demand.map(|(wanted, _)| wanted)), (2, Some(2)), "{autoscaler}");
     }
 }
@@ -293,7 +294,7 @@ fn an_expected_call_finds_the_function_awake() {
     check(&spec(0, 2), |r| r.expected = Some(ExpectedCall::In(secs(40))), (0, "idle", Some(40)));
     check(&spec(0, 2), |r| r.expected = Some(ExpectedCall::Now(secs(90))), (2, "expected_call", Some(90)));
     let spec = spec(0, 2);
-    let due = Reading { expected: Some(ExpectedCall::Now(secs(90))), ..quiet(&spec) };
+    let due = ScaleInput { expected: Some(ExpectedCall::Now(secs(90))), ..quiet(&spec) };
     assert!(decide(&due).awaits_call, "the next gap begins with it");
     assert!(own(&due).starting, "what it depends on starts too");
 }
@@ -301,7 +302,7 @@ fn an_expected_call_finds_the_function_awake() {
 #[test]
 fn triggers_decide_while_the_function_runs() {
     let running = |requested, wanted, in_flight| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             (r.replicas_requested, r.replicas_ready, r.in_flight) = (requested, requested, in_flight);
             r.triggers = Some(wanted);
         }
@@ -313,14 +314,14 @@ fn triggers_decide_while_the_function_runs() {
     check(&spec(0, 1), running(5, 3, 0), (3, "triggers", None));
     check(&spec(0, 1), running(5, 0, 0), (0, "idle", None));
     // A call starts it as always; a source may start it too.
-    let called = |r: &mut Reading<'_>| (r.waiting, r.triggers) = (1, Some(0));
+    let called = |r: &mut ScaleInput<'_>| (r.waiting, r.triggers) = (1, Some(0));
     check(&spec(0, 2), called, (2, "waiting_requests", Some(300)));
     check(&spec(0, 1), |r| r.triggers = Some(4), (4, "triggers", None));
     let one = spec(0, 1);
-    assert!(own(&Reading { triggers: Some(4), ..quiet(&one) }).starting, "what it depends on starts too");
+    assert!(own(&ScaleInput { triggers: Some(4), ..quiet(&one) }).starting, "what it depends on starts too");
     // With the demand rule, the larger number counts.
     let both = |triggers| {
-        move |r: &mut Reading<'_>| {
+        move |r: &mut ScaleInput<'_>| {
             (r.replicas_requested, r.in_flight, r.triggers, r.demand) = (1, 1, Some(triggers), demand(4, Some(1)));
         }
     };
@@ -329,29 +330,29 @@ fn triggers_decide_while_the_function_runs() {
 }
 
 #[test]
-fn no_more_is_asked_for_while_there_is_no_place() {
-    let no_place = |requested| {
-        move |r: &mut Reading<'_>| {
+fn does_not_scale_up_while_a_pod_is_unschedulable() {
+    let unschedulable = |requested| {
+        move |r: &mut ScaleInput<'_>| {
             r.waiting = 1;
             r.unschedulable = true;
             r.replicas_requested = requested;
         }
     };
-    check(&spec(0, 3), no_place(1), (1, "unschedulable", Some(300)));
-    check(&spec(0, 3), no_place(3), (3, "waiting_requests", Some(300)));
-    // A pod of zero replicas is on its way out and says nothing.
-    check(&spec(0, 3), no_place(0), (3, "waiting_requests", Some(300)));
+    check(&spec(0, 3), unschedulable(1), (1, "unschedulable", Some(300)));
+    check(&spec(0, 3), unschedulable(3), (3, "waiting_requests", Some(300)));
+    // With zero requested replicas the pod is terminating, and is ignored.
+    check(&spec(0, 3), unschedulable(0), (3, "waiting_requests", Some(300)));
 }
 
 #[test]
 fn a_function_asks_for_its_dependencies_until_it_is_up() {
-    let check = |spec: &FunctionSpec, change: &dyn Fn(&mut Reading<'_>), expected: (bool, bool, Option<u64>)| {
+    let check = |spec: &FunctionSpec, change: &dyn Fn(&mut ScaleInput<'_>), expected: (bool, bool, Option<u64>)| {
         let mut reading = quiet(spec);
         change(&mut reading);
         let (busy, starting, age) = expected;
-        assert_eq!(own(&reading), Own { busy, starting, since_used: age.map(secs) }, "{reading:?}");
+        assert_eq!(own(&reading), OwnActivity { busy, starting, since_used: age.map(secs) }, "{reading:?}");
     };
-    let replicas = |r: &mut Reading<'_>, requested, ready| {
+    let replicas = |r: &mut ScaleInput<'_>, requested, ready| {
         r.replicas_requested = requested;
         r.replicas_ready = ready;
     };
@@ -362,23 +363,23 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     check(&spec(1, 1), &|_| {}, (false, true, None));
     check(&spec(1, 1), &|r| replicas(r, 1, 0), (false, true, None));
     check(&spec(1, 1), &|r| replicas(r, 1, 1), (false, false, None));
-    let scheduled = |r: &mut Reading<'_>| r.schedule.since_wake = Some(secs(7));
+    let scheduled = |r: &mut ScaleInput<'_>| r.schedule.since_wake = Some(secs(7));
     check(&spec(0, 1), &scheduled, (false, true, Some(7)));
-    let up = |r: &mut Reading<'_>| {
+    let up = |r: &mut ScaleInput<'_>| {
         replicas(r, 1, 1);
         r.since_call = Some(secs(9));
         r.in_flight = 1;
     };
     check(&spec(0, 1), &up, (true, false, Some(9)));
-    // What its own dependents ask is theirs to ask.
+    // The activity of its dependents does not count as its own.
     check(&spec(0, 1), &|r| r.dependents.waiting = Some(dependent()), (false, false, None));
 }
 
 #[test]
-fn only_what_a_call_would_raise_awaits_a_call() {
+fn awaits_a_call_only_if_it_would_scale_up() {
     let awaits = |spec: &FunctionSpec, requested: u32, call: Option<u64>| {
         let since_call = call.map(secs);
-        decide(&Reading { replicas_requested: requested, since_call, ..quiet(spec) }).awaits_call
+        decide(&ScaleInput { replicas_requested: requested, since_call, ..quiet(spec) }).awaits_call
     };
     assert!(awaits(&spec(0, 1), 0, None));
     assert!(awaits(&spec(0, 1), 1, Some(300)));
@@ -396,19 +397,19 @@ fn reasons_have_stable_texts() {
 
 static FUNCTION: std::sync::LazyLock<FunctionSpec> = std::sync::LazyLock::new(|| spec(0, 1));
 
-/// Everything of a reading but what it borrows.
+/// A reading together with the spec that it borrows.
 #[derive(Clone, Debug)]
 struct Case {
     spec: FunctionSpec,
-    reading: Reading<'static>,
+    reading: ScaleInput<'static>,
 }
 
 impl Case {
-    fn reading(&self) -> Reading<'_> {
-        Reading { spec: &self.spec, ..self.reading.clone() }
+    fn reading(&self) -> ScaleInput<'_> {
+        ScaleInput { spec: &self.spec, ..self.reading.clone() }
     }
 
-    /// The same, some time later, if nothing happens meanwhile.
+    /// Returns the same case after `by` has passed without any event.
     fn aged(&self, by: Duration) -> Self {
         let mut case = self.clone();
         let reading = &mut case.reading;
@@ -450,7 +451,7 @@ fn cases() -> impl Strategy<Value = Case> {
         let schedule = ScheduleAges { since_wake, idle_timeout: idle_timeout.map(secs), change_in: None };
         let waiting_dependent = (dependent_waits && since_call.is_none()).then(dependent);
         let called = dependent_called.map(|age| (age, dependent()));
-        let reading = Reading {
+        let reading = ScaleInput {
             replicas_requested,
             replicas_ready: replicas_ready.min(replicas_requested),
             waiting,
@@ -561,7 +562,7 @@ fn frozen_replicas_stay_for_their_time() {
     let spec = FunctionSpec { freeze_for: Some(secs(3600)), ..FunctionSpec::default() };
     let at = |since_call, requested, frozen: FrozenPods| {
         let since_call = Some(secs(since_call));
-        decide(&Reading {
+        decide(&ScaleInput {
             spec: &spec,
             since_call,
             replicas_requested: requested,
@@ -591,8 +592,13 @@ fn frozen_replicas_stay_for_their_time() {
 fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
     let spec = FunctionSpec { replicas_min: 2, freeze_for: Some(secs(1)), ..FunctionSpec::default() };
     let frozen = Some(FrozenPods::default());
-    let decision =
-        decide(&Reading { spec: &spec, since_call: Some(secs(9999)), replicas_requested: 2, frozen, ..quiet(&spec) });
+    let decision = decide(&ScaleInput {
+        spec: &spec,
+        since_call: Some(secs(9999)),
+        replicas_requested: 2,
+        frozen,
+        ..quiet(&spec)
+    });
     assert_eq!((decision.replicas, decision.reason, decision.may_freeze), (2, Reason::ReplicasMin, MayFreeze::Yes));
     assert_eq!(decision.frozen_for, None);
 }
@@ -604,7 +610,7 @@ fn a_new_gateway_leaves_frozen_pods_as_they_are() {
         let since_seen = secs(seconds);
         let frozen = Some(FrozenPods { frozen: 1, ..FrozenPods::default() });
         let decision =
-            decide(&Reading { since_seen, awake_when_never_called, frozen, replicas_requested: 1, ..quiet(&spec) });
+            decide(&ScaleInput { since_seen, awake_when_never_called, frozen, replicas_requested: 1, ..quiet(&spec) });
         (decision.replicas, decision.reason, decision.may_freeze)
     };
     assert_eq!(since_seen(1, false), (1, Reason::FoundRunning, MayFreeze::Keep));

@@ -9,12 +9,12 @@ fn quiet() -> Demand {
     Demand { replicas_requested: 1, replicas_ready: 1, replicas_max: 100, ..Demand::default() }
 }
 
-/// `rate` calls per second, each of which takes `duration`, for `seconds`. The cluster follows at once.
+/// Simulates `rate` calls per second that each take `duration`, for `seconds`. The cluster scales immediately.
 fn run(load: &mut Demand, memory: &mut DemandMemory, seconds: u64, rate: u64, duration: Duration) -> Needed {
     let mut last = needed(load, memory);
     for _ in 0..seconds {
         load.at += secs(1);
-        load.came += rate;
+        load.arrived += rate;
         load.ended += rate;
         load.busy += duration * rate as u32;
         load.in_flight = (duration.as_secs_f64() * rate as f64).round() as u32;
@@ -25,7 +25,7 @@ fn run(load: &mut Demand, memory: &mut DemandMemory, seconds: u64, rate: u64, du
 }
 
 #[track_caller]
-fn check_promise(offered: f64, duration: f64, slots: u32, expected: u32) {
+fn check_replicas(offered: f64, duration: f64, slots: u32, expected: u32) {
     assert_eq!(
         replicas_for(offered, duration, slots),
         expected,
@@ -35,20 +35,20 @@ fn check_promise(offered: f64, duration: f64, slots: u32, expected: u32) {
 
 #[test]
 fn five_percent_may_wait() {
-    check_promise(0.0, 1.0, 1, 0);
-    check_promise(0.1, 1.0, 1, 1);
+    check_replicas(0.0, 1.0, 1, 0);
+    check_replicas(0.1, 1.0, 1, 1);
     // Published tables of Erlang C: with 10 slots and a load of 8, 41 % wait, and 5.5 % longer than a call takes.
-    check_promise(8.0, 1.0, 1, 11);
-    check_promise(8.0, 0.1, 1, 9);
-    check_promise(8.0, 1.0, 10, 2);
-    check_promise(8.0, 1.0, 1000, 1);
+    check_replicas(8.0, 1.0, 1, 11);
+    check_replicas(8.0, 0.1, 1, 9);
+    check_replicas(8.0, 1.0, 10, 2);
+    check_replicas(8.0, 1.0, 1000, 1);
 }
 
 #[test]
-fn a_huge_load_needs_no_more_time_than_a_small_one() {
-    check_promise(10_000.0, 1.0, 1, 10_100);
-    check_promise(400.0, 1.0, u32::MAX, 1);
-    check_promise(f64::INFINITY, 1.0, 1, u32::MAX);
+fn terminates_for_huge_loads() {
+    check_replicas(10_000.0, 1.0, 1, 10_100);
+    check_replicas(400.0, 1.0, u32::MAX, 1);
+    check_replicas(f64::INFINITY, 1.0, 1, u32::MAX);
 }
 
 #[test]
@@ -60,9 +60,9 @@ fn no_calls_need_no_replicas() {
 #[test]
 fn first_call_needs_one_replica() {
     let mut memory = DemandMemory::default();
-    let load = Demand { came: 1, waiting: 1, replicas_requested: 0, replicas_ready: 0, ..quiet() };
+    let load = Demand { arrived: 1, waiting: 1, replicas_requested: 0, replicas_ready: 0, ..quiet() };
     let needed = needed(&load, &mut memory);
-    assert_eq!((needed.replicas, needed.because.reason, needed.next), (1, DemandReason::Load, Some(EVERY)));
+    assert_eq!((needed.replicas, needed.because.reason, needed.next), (1, DemandReason::Load, Some(DECISION_INTERVAL)));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn slower_calls_have_another_bottleneck() {
 }
 
 #[test]
-fn a_night_with_few_calls_teaches_nothing_wrong() {
+fn sparse_calls_do_not_distort_the_estimates() {
     let (mut load, mut memory) = (quiet(), DemandMemory::default());
     load.slots_per_replica = Some(4);
     run(&mut load, &mut memory, 120, 20, Duration::from_millis(500));
@@ -105,7 +105,8 @@ fn a_night_with_few_calls_teaches_nothing_wrong() {
 #[test]
 fn learns_how_many_calls_a_replica_can_run() {
     let learn = |throughput: &mut Throughput, ended, busy| {
-        let counted = Counted { seconds: 10.0, came: ended, ended, busy, in_flight_change: 0.0, ready_seconds: 10.0 };
+        let counted =
+            WindowCounts { seconds: 10.0, arrived: ended, ended, busy, in_flight_change: 0.0, ready_seconds: 10.0 };
         throughput.learn(&counted, 10.0);
     };
     let mut throughput = Throughput::default();
@@ -133,7 +134,7 @@ fn waiting_calls_at_most_double_the_replicas() {
 
 #[test]
 fn ten_replicas_start_at_a_time_or_as_many_as_are_ready() {
-    let mut load = Demand { came: 100_000, replicas_max: 1000, ..quiet() };
+    let mut load = Demand { arrived: 100_000, replicas_max: 1000, ..quiet() };
     for (ready, expected) in [(0, 10), (1, 11), (30, 60)] {
         load.replicas_ready = ready;
         let needed = needed(&load, &mut DemandMemory::default());
@@ -158,7 +159,7 @@ fn steps_down_are_half_a_minute_apart() {
         (Demand { replicas_requested: 9, replicas_ready: 9, ..quiet() }, DemandMemory::default());
     needed(&load, &mut memory);
     load.at = secs(400);
-    // Somebody else took one.
+    // Another client removed a replica.
     load.replicas_requested = 8;
     assert_eq!(needed(&load, &mut memory).because.reason, DemandReason::Hold);
     load.at = secs(429);
@@ -180,22 +181,22 @@ fn found_replicas_count_as_needed() {
 
 #[test]
 fn bounds_of_the_owner_win() {
-    let busy = Demand { came: 1000, replicas_ready: 50, ..quiet() };
+    let busy = Demand { arrived: 1000, replicas_ready: 50, ..quiet() };
     let replicas = |load: Demand| needed(&load, &mut DemandMemory::default()).replicas;
     assert_eq!(replicas(Demand { replicas_max: 5, ..busy.clone() }), 5);
     assert_eq!(replicas(Demand { replicas_min: 60, ..busy.clone() }), 60);
     // Contradictions: the minimum.
     assert_eq!(replicas(Demand { replicas_min: 6, replicas_max: 5, ..busy.clone() }), 6);
     // 12 calls at a time in all keep three replicas busy that run four each.
-    assert_eq!(replicas(Demand { slots_per_replica: Some(4), slots_in_all: Some(12), ..busy.clone() }), 3);
-    assert_eq!(replicas(Demand { slots_per_replica: Some(0), slots_in_all: Some(0), ..busy }), 1);
+    assert_eq!(replicas(Demand { slots_per_replica: Some(4), slots_per_function: Some(12), ..busy.clone() }), 3);
+    assert_eq!(replicas(Demand { slots_per_replica: Some(0), slots_per_function: Some(0), ..busy }), 1);
 }
 
 #[test]
-fn strange_counts_are_survived() {
+fn handles_extreme_counts() {
     let large = Demand {
         at: Duration::MAX,
-        came: u64::MAX,
+        arrived: u64::MAX,
         ended: u64::MAX,
         busy: Duration::MAX,
         in_flight: u32::MAX,
@@ -204,7 +205,7 @@ fn strange_counts_are_survived() {
         replicas_ready: u32::MAX,
         start_up: Some(Duration::MAX),
         slots_per_replica: Some(u32::MAX),
-        slots_in_all: Some(u32::MAX),
+        slots_per_function: Some(u32::MAX),
         replicas_min: 0,
         replicas_max: 1000,
         has_peers: true,
@@ -222,7 +223,7 @@ fn memory_stays_small_however_often_it_is_asked() {
     let (mut load, mut memory) = (quiet(), DemandMemory::default());
     for _ in 0..200_000 {
         load.at += Duration::from_millis(10);
-        load.came += 1;
+        load.arrived += 1;
         needed(&load, &mut memory);
     }
     assert!(memory.samples.len() <= 1300, "{}", memory.samples.len());

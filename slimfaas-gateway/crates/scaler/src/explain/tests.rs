@@ -22,10 +22,10 @@ fn decision(replicas: u32, reason: Reason, needed_for: Option<u64>) -> Decision 
 fn check<'a>(
     (requested, ready): (u32, u32),
     decision: &'a Decision,
-    change: impl FnOnce(&mut Explained<'a>),
+    change: impl FnOnce(&mut ExplainInput<'a>),
     (state, text): (FunctionState, &str),
 ) {
-    let mut explained = Explained {
+    let mut explained = ExplainInput {
         now: NOW,
         spec: &SPEC,
         problems: &[],
@@ -45,8 +45,8 @@ fn check<'a>(
         queue: QueueSummary::default(),
     };
     change(&mut explained);
-    let verdict = explain(&explained);
-    assert_eq!((verdict.state, &*verdict.text), (state, text), "{explained:?}");
+    let explanation = explain(&explained);
+    assert_eq!((explanation.state, &*explanation.text), (state, text), "{explained:?}");
 }
 
 fn called(secs_ago: u64, by: Option<&'static str>) -> Option<LastCall<'static>> {
@@ -227,7 +227,7 @@ fn says_what_is_wrong_and_what_to_check() {
 }
 
 #[test]
-fn what_somebody_has_to_do_comes_first() {
+fn required_action_comes_first() {
     use FunctionState::{Asleep, Attention};
     let idle = decision(0, Reason::Idle, None);
     let dead = "3 dead letters: replay or delete. Asleep for 14 min. Wakes on the next request.";
@@ -243,7 +243,7 @@ fn what_somebody_has_to_do_comes_first() {
 fn times_are_those_of_the_state() {
     let spec = FunctionSpec::default();
     let decision = decision(1, Reason::Call, Some(300));
-    let mut function = Explained {
+    let mut function = ExplainInput {
         now: NOW,
         spec: &spec,
         problems: &[],
@@ -262,8 +262,8 @@ fn times_are_those_of_the_state() {
         waiting: 0,
         queue: QueueSummary::default(),
     };
-    let times = |function: &Explained<'_>| {
-        let Verdict { since, until, .. } = explain(function);
+    let times = |function: &ExplainInput<'_>| {
+        let Explanation { since, until, .. } = explain(function);
         (since, until)
     };
     assert_eq!(times(&function), (Some(NOW - 40_000), Some(NOW + 240_000)));
@@ -327,7 +327,7 @@ fn says_that_it_is_frozen_or_why_not() {
     let call = decision(1, Reason::Call, Some(300));
     let text = "Last request a few seconds ago. Sleeps in 5 min unless called. Its pods are not frozen when idle: it uses \
                 devices.";
-    let change = |f: &mut Explained<'_>| {
+    let change = |f: &mut ExplainInput<'_>| {
         f.frozen = pods(0, Some("it uses devices"));
         f.last_call = called(0, None);
     };

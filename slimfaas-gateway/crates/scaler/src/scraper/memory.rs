@@ -1,4 +1,4 @@
-//! What is remembered of one function's triggers: parsed queries, samples, and the steps that were made. Pure.
+//! The state of one function's triggers: parsed queries, samples, and the scaling history. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::triggers::policy::{ScaleHistory, TriggerReading, replicas_by_triggers
 use crate::triggers::promql::{self, Query};
 use crate::triggers::samples::{Labels, MetricValue, Samples};
 
-/// A source that has not answered for so many intervals has no values any more.
+/// Number of scrape intervals without a response after which a source's values are stale.
 const INTERVALS_KEPT: u32 = 3;
 
 const NOT_SCRAPED: &str = "the function's pods have no annotation prometheus.io/scrape: \"true\"";
@@ -26,9 +26,9 @@ const IN_FLIGHT: &str = "slimfaas_function_queue_in_flight_items";
 const RETRY_PENDING: &str = "slimfaas_function_queue_retry_pending_items";
 
 pub(super) struct TriggerMemory {
-    /// In the order of the triggers.
+    /// Parsed queries, in the order of the triggers.
     queries: Vec<Result<Query, String>>,
-    /// By name; `None`: the function's pods, and the gateway.
+    /// Sources by name; `None` stands for the function's pods and the gateway.
     sources: BTreeMap<Option<String>, Source>,
     look_back: Duration,
     steps: ScaleHistory,
@@ -40,7 +40,7 @@ struct Source {
     metrics: BTreeSet<String>,
     samples: Samples,
     answered: Option<Duration>,
-    /// Why the last request failed.
+    /// Error of the last scrape, if it failed.
     problem: Option<String>,
 }
 
@@ -68,19 +68,19 @@ impl TriggerMemory {
         Self { queries, sources, look_back, steps: ScaleHistory::default(), replicas: None }
     }
 
-    /// Whether a trigger reads something else than the function's pods.
+    /// Returns whether a trigger reads something else than the function's pods.
     pub(super) fn has_sources(&self) -> bool {
         self.sources.keys().any(Option::is_some)
     }
 
-    /// What to ask a source for.
+    /// Returns the names of the metrics to scrape from a source.
     pub(super) fn metrics(&self, source: Option<&str>) -> BTreeSet<String> {
         let source = self.sources.get(&source.map(str::to_owned));
         let metrics = source.map(|source| source.metrics.clone()).unwrap_or_default();
         metrics.into_iter().filter(|metric| ![READY, IN_FLIGHT, RETRY_PENDING].contains(&&**metric)).collect()
     }
 
-    /// The answer of a source, or of one pod.
+    /// Records the result of scraping a source or one pod.
     pub(super) fn record(
         &mut self,
         source: Option<&str>,
@@ -99,12 +99,12 @@ impl TriggerMemory {
         }
     }
 
-    /// What the triggers say now.
+    /// Evaluates all triggers at `now`.
     pub(super) fn evaluate(&mut self, function: &Function, scale: &ScaleSpec, now: Tick) -> TriggerResult {
         let current = function.replicas_requested;
         let now = Duration::from_millis(now.0);
         self.record_queue(function, now);
-        // Wake-ups are no steps of the triggers.
+        // Wake-ups do not count against the scaling policies.
         if let Some(former) = self.replicas.replace(current).filter(|former| *former > 0 && *former != current) {
             self.steps.changed(now, former, current);
         }
@@ -140,7 +140,7 @@ impl TriggerMemory {
         TriggerResult { replicas, triggers }
     }
 
-    /// The gauges of the function's queue, as if its pods had served them.
+    /// Records the gauges of the function's queue, as if its pods had served them.
     fn record_queue(&mut self, function: &Function, now: Duration) {
         let Some(own) = self.sources.get_mut(&None) else { return };
         let queue = &function.live.queue;
@@ -170,7 +170,7 @@ fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
 }
 
 impl Source {
-    /// `None`: nothing was read lately.
+    /// Evaluates `query`; returns `None` if the source has no recent scrape.
     fn value(&self, query: &Query, now: Duration, look_back: Duration) -> Option<Result<f64, String>> {
         self.answered.filter(|answered| now.saturating_sub(*answered) < look_back)?;
         Some(eval::evaluate(query, &self.samples, now, look_back).map_err(|error| error.to_string()))

@@ -1,6 +1,6 @@
 //! Evaluates queries as Prometheus does, with these differences:
 //!
-//! - `rate` divides by the time between the first and the last sample, as the original SlimFaas does. Prometheus
+//! - `rate` divides by the time between the first and the last sample, as SlimFaas (.NET) does. Prometheus
 //!   divides by the whole range, which underestimates a new pod.
 //! - A selector without series is an error: a missing value is never zero.
 //! - The result is one number: the sum of the series, or their maximum under `max_over_time`.
@@ -18,19 +18,20 @@ const BUCKET_TOLERANCE: f64 = 1e-12;
 /// The result of a query before it becomes one number.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
+    /// A scalar.
     Number(f64),
-    /// The labels of each are unique.
+    /// An instant vector; the labels of each series are unique.
     Series(Vec<(Labels, f64)>),
 }
 
-/// Why a query has no usable result.
+/// The reason why a query has no usable result.
 #[derive(Clone, Debug, PartialEq)]
 pub enum EvalError {
     /// The selector of this metric found no series with enough recent samples.
     NoSeries(String),
     /// Series exist, but an operator found no pairs with equal labels, or a histogram has no buckets.
     NoResult,
-    /// Negative, infinite or not a number.
+    /// The result is negative, infinite or not a number.
     Unusable(f64),
 }
 
@@ -49,17 +50,17 @@ impl std::error::Error for EvalError {}
 /// The number that a trigger compares with its threshold. Instant selectors ignore samples older than `look_back`.
 ///
 /// # Errors
-/// When there is none; then the trigger must not lead to fewer replicas.
+/// Fails if there is no usable number; then the trigger must not lead to fewer replicas.
 pub fn evaluate(query: &Query, samples: &Samples, now: Duration, look_back: Duration) -> Result<f64, EvalError> {
     let evaluation = Evaluation { samples, now, look_back };
     let value = evaluation.number(&query.root)?;
     if value.is_finite() && value >= 0.0 { Ok(value) } else { Err(EvalError::Unusable(value)) }
 }
 
-/// All series of the result.
+/// Evaluates a query without reducing its series to one number.
 ///
 /// # Errors
-/// When a selector found no series.
+/// Fails if a selector found no series.
 pub fn evaluate_series(
     query: &Query,
     samples: &Samples,
@@ -156,7 +157,7 @@ impl Value {
     }
 }
 
-/// Whether the series of the result are peaks, which do not add up.
+/// Returns whether the series of the result are peaks, which do not add up.
 fn is_peak(expression: &Expression) -> bool {
     match expression {
         Expression::OverTime { function, .. } => *function == RangeFunction::Max,
@@ -200,8 +201,8 @@ fn over_time(function: RangeFunction, samples: &[Sample], now: Duration, range: 
     }
 }
 
-/// By how much a counter grew between its first and its last sample, and in how many seconds. A smaller value than the
-/// one before means that the counter began again at zero.
+/// Returns a counter's increase between its first and last sample, and the seconds between them. A smaller value than
+/// the one before is a counter reset.
 fn growth(samples: &[Sample]) -> Option<(f64, f64)> {
     let [first, .., last] = samples else { return None };
     let resets = samples.windows(2).filter(|two| two[1].value < two[0].value).map(|two| two[0].value);

@@ -1,4 +1,4 @@
-//! From the triggers' numbers to replicas: the formula, and what `Behavior` allows.
+//! Converts trigger values to replicas, within the limits of `Behavior`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,16 +17,15 @@ const HISTORY_MAX: Duration = Duration::from_secs(3600);
 pub(crate) struct TriggerReading {
     pub metric_type: MetricType,
     pub threshold: f64,
-    /// It has a `Source`, so its number exists while the function has no pods.
+    /// The trigger has a `Source`, so its value exists while the function has no pods.
     pub is_external: bool,
-    /// `None`: unavailable, stale or misconfigured. Never zero in place of a missing value.
+    /// The query's result; `None`, never zero, if it is unavailable, stale or misconfigured.
     pub value: Option<f64>,
 }
 
-/// What the triggers ask for: nothing below, if some are unavailable, the current replicas.
+/// Returns the replicas that the triggers ask for; at least the current ones if a trigger is unavailable.
 ///
-/// `None`: they have no say. At zero replicas that is so unless `from_zero` is set, and then only external triggers
-/// count, each with a value above zero.
+/// At zero replicas the result is `None`, unless `from_zero` is set and an external trigger has a value above zero.
 pub(crate) fn replicas_by_triggers(triggers: &[TriggerReading], current: u32, from_zero: bool) -> Option<u32> {
     if current == 0 {
         let external = triggers.iter().filter(|trigger| from_zero && trigger.is_external);
@@ -52,11 +51,11 @@ impl TriggerReading {
     }
 }
 
-/// What the triggers asked for and what was changed because of it, for one function.
+/// Past recommendations of one function's triggers, and the changes that they caused.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScaleHistory {
     wanted: VecDeque<Wanted>,
-    /// How many replicas were added; negative: removed.
+    /// Replicas added at each time; negative if they were removed.
     changes: VecDeque<(Duration, i64)>,
 }
 
@@ -72,8 +71,8 @@ impl ScaleHistory {
     ///
     /// - Up: at most the lowest number wanted in the window of `ScaleUp`; down: at least the highest in that of
     ///   `ScaleDown`, as HPA does. A new history goes below what it finds only after that window.
-    /// - Of several policies, the one that allows most counts on the way up, the one that allows least on the way down,
-    ///   as in the original.
+    /// - With several policies, the most permissive applies to scale-up and the least permissive to scale-down, as in
+    ///   SlimFaas (.NET).
     pub(crate) fn allowed(
         &mut self,
         now: Duration,
@@ -102,7 +101,7 @@ impl ScaleHistory {
         limited(target)
     }
 
-    /// The cluster accepted a change that the triggers asked for. Wake-ups do not count.
+    /// Records a change that the triggers asked for and the cluster accepted. Wake-ups do not count.
     pub(crate) fn changed(&mut self, now: Duration, from: u32, to: u32) {
         let change = i64::from(to) - i64::from(from);
         expire(&mut self.changes, now, |(at, _)| *at);

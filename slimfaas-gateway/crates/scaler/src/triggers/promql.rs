@@ -1,6 +1,6 @@
-//! The subset of PromQL that triggers may use. What is outside of it is rejected by name.
+//! The subset of PromQL that triggers may use. Unsupported constructs are rejected by name.
 //!
-//! `min(a, b)` and `max(a, b)` are extensions of the original SlimFaas.
+//! `min(a, b)` and `max(a, b)` are extensions from SlimFaas (.NET).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +18,7 @@ const RANGE_MAX: Duration = Duration::from_secs(24 * 3600);
 const FUNCTIONS: &str = "rate, increase, max_over_time, min_over_time, avg_over_time, sum, min, max, avg, count, \
                          histogram_quantile";
 
-/// Not supported. `on` and `ignoring` look like functions.
+/// Keywords that are not supported. `on` and `ignoring` look like functions.
 const KEYWORDS: &[&str] =
     &["offset", "and", "or", "unless", "on", "ignoring", "group_left", "group_right", "bool", "atan2"];
 
@@ -116,7 +116,7 @@ enum Pattern {
 }
 
 impl Matcher {
-    /// `value` is empty if the series does not have the label.
+    /// Tests a label's value, which is empty if the series does not have the label.
     pub(super) fn matches(&self, value: &str) -> bool {
         let is_match = match &self.pattern {
             Pattern::Text(text) => text == value,
@@ -127,7 +127,7 @@ impl Matcher {
 }
 
 impl Expression {
-    /// Whether the result is one number and not a set of series.
+    /// Returns whether the result is one number and not a set of series.
     fn is_number(&self) -> bool {
         match self {
             Self::Number(_) | Self::Extreme { .. } => true,
@@ -138,11 +138,12 @@ impl Expression {
     }
 }
 
-/// Why a query was rejected.
+/// The reason why a query was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryError {
-    /// In characters, from 1.
+    /// Position of the error in characters, counted from 1.
     pub column: usize,
+    /// Description of the error.
     pub problem: String,
 }
 
@@ -154,7 +155,7 @@ impl fmt::Display for QueryError {
 
 impl std::error::Error for QueryError {}
 
-/// Replaces `${app}` and `${namespace}`, which the queries in the documentation of the original contain.
+/// Replaces `${app}` and `${namespace}`, which the queries in the documentation of SlimFaas (.NET) contain.
 pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str) -> String {
     query.replace("${app}", function).replace("${namespace}", namespace)
 }
@@ -162,7 +163,7 @@ pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str)
 /// Parses a query.
 ///
 /// # Errors
-/// When it is malformed, too long, or uses something that is not supported.
+/// Fails if the query is malformed, too long, or uses an unsupported construct.
 pub fn parse(text: &str) -> Result<Query, QueryError> {
     let mut parser = Parser { text, at: 0, steps: 0, metrics: BTreeSet::new(), range: Duration::ZERO };
     let root = parser.expression(0)?;
@@ -174,7 +175,7 @@ pub fn parse(text: &str) -> Result<Query, QueryError> {
 
 struct Parser<'a> {
     text: &'a str,
-    /// In bytes, always at the start of a character.
+    /// Byte offset in `text`, always at a character boundary.
     at: usize,
     steps: usize,
     metrics: BTreeSet<String>,
@@ -192,7 +193,7 @@ impl<'a> Parser<'a> {
         self.error_at(self.at, problem)
     }
 
-    /// Names what stands here, if it is PromQL that is not supported.
+    /// Builds the error for an unexpected token, naming it if it is unsupported PromQL.
     fn unexpected(&mut self, expected: &str) -> QueryError {
         let Some(next) = self.peek() else {
             return self.error(format!("expected {expected}, found the end of the query"));
@@ -221,7 +222,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// The next character that is no blank.
+    /// Skips whitespace and returns the next character.
     fn peek(&mut self) -> Option<char> {
         self.at = self.text.len() - self.text[self.at..].trim_start().len();
         self.text[self.at..].chars().next()
@@ -256,8 +257,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Operands, and operators that bind at least as strongly as `strength`.
-    fn expression(&mut self, strength: u8) -> Parsed<Expression> {
+    /// Parses operands, and operators with at least the given precedence.
+    fn expression(&mut self, precedence: u8) -> Parsed<Expression> {
         let mut left = self.operand()?;
         loop {
             let (operator, own) = match self.peek() {
@@ -268,7 +269,7 @@ impl<'a> Parser<'a> {
                 None | Some(')' | ',') => return Ok(left),
                 Some(_) => return Err(self.unexpected("an operator")),
             };
-            if own < strength {
+            if own < precedence {
                 return Ok(left);
             }
             self.step()?;

@@ -11,9 +11,9 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const SERIES_MAX: usize = 10_000;
 
-/// Of one [`Samples`], roughly: enough for 5 minutes of 10,000 series that are scraped every 5 seconds.
+/// Approximate memory limit of one [`Samples`]: 5 minutes of 10,000 series that are scraped every 5 seconds.
 const STORED_BYTES_MAX: usize = 16 << 20;
-/// Of a series without labels and samples.
+/// Memory accounted for a series, without its labels and samples.
 const SERIES_BYTES: usize = 256;
 const SAMPLE_BYTES: usize = size_of::<Sample>();
 
@@ -25,7 +25,7 @@ const END: char = '\0';
 pub struct Labels(Arc<str>);
 
 impl Labels {
-    /// `None` if a name occurs twice, or a text contains a NUL character.
+    /// Builds a label set; returns `None` if a name occurs twice, or a text contains a NUL character.
     pub fn new<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Option<Self> {
         let mut pairs: Vec<(N, V)> = pairs.into_iter().collect();
         pairs.sort_unstable_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
@@ -48,22 +48,23 @@ impl Labels {
         Self(text.into())
     }
 
+    /// Iterates over names and values, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut parts = self.0.split_terminator(END);
         std::iter::from_fn(move || Some((parts.next()?, parts.next()?)))
     }
 
-    /// Empty if the label is absent.
+    /// Returns a label's value, which is empty if the label is absent.
     pub fn get(&self, name: &str) -> &str {
         self.iter().find(|(own, _)| *own == name).map_or("", |(_, value)| value)
     }
 
     /// The labels whose names `is_kept` accepts.
-    pub fn filter(&self, is_kept: impl Fn(&str) -> bool) -> Self {
+    pub(crate) fn filter(&self, is_kept: impl Fn(&str) -> bool) -> Self {
         Self::from_sorted(self.iter().filter(|(name, _)| is_kept(name)))
     }
 
-    /// Sets `instance`. The own one of the series becomes `exported_instance`, as in Prometheus.
+    /// Sets `instance`. An existing value becomes `exported_instance`, as in Prometheus.
     fn with_instance(&self, instance: &str) -> Self {
         let mut pairs: BTreeMap<&str, &str> = self.iter().collect();
         if let Some(own) = pairs.insert("instance", instance) {
@@ -76,18 +77,24 @@ impl Labels {
 /// One line of a response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricValue {
+    /// Name of the metric.
     pub metric: String,
+    /// Labels of the series.
     pub labels: Labels,
+    /// The sampled value.
     pub value: f64,
 }
 
-/// Why a response was dropped.
+/// The reason why a response was dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScrapeError {
+    /// The response is larger than 8 MiB.
     ResponseTooLarge,
-    /// With the number of the line, from 1, as for the next.
+    /// The line with this number, counted from 1, is longer than 64 KiB.
     LineTooLong(usize),
+    /// The wanted metrics have more than 10,000 series.
     TooManySeries,
+    /// The line with this number, counted from 1, has the described syntax error.
     Malformed(usize, &'static str),
 }
 
@@ -116,7 +123,7 @@ pub struct ScrapeParser<'a> {
 }
 
 impl<'a> ScrapeParser<'a> {
-    /// `wanted`: names of metrics.
+    /// Creates a parser that keeps the metrics named in `wanted`.
     pub fn new(wanted: &'a BTreeSet<String>) -> Self {
         Self { wanted, bytes: 0, partial: Vec::new(), lines: 0, readings: Vec::new() }
     }
@@ -124,7 +131,7 @@ impl<'a> ScrapeParser<'a> {
     /// Takes the next bytes of the response, decompressed.
     ///
     /// # Errors
-    /// When the response exceeds a limit or is malformed; nothing of it remains.
+    /// Fails if the response exceeds a limit or is malformed; all of it is discarded.
     pub fn push(mut self, mut bytes: &[u8]) -> Result<Self, ScrapeError> {
         self.bytes = self.bytes.saturating_add(bytes.len());
         if self.bytes > RESPONSE_BYTES_MAX {
@@ -145,8 +152,10 @@ impl<'a> ScrapeParser<'a> {
         Ok(self)
     }
 
+    /// Ends the response and returns its values.
+    ///
     /// # Errors
-    /// When the last line, which may lack its line break, is malformed.
+    /// Fails if the last line, which may lack its line break, is malformed or exceeds a limit.
     pub fn finish(mut self) -> Result<Vec<MetricValue>, ScrapeError> {
         let line = std::mem::take(&mut self.partial);
         self.read_line(&line)?;
@@ -180,7 +189,7 @@ impl<'a> ScrapeParser<'a> {
     }
 }
 
-/// What follows the name: labels, value, and a timestamp that is ignored: samples count from when they were scraped.
+/// Parses the labels and value after a metric's name. A timestamp is ignored: samples get the time of the scrape.
 fn read_series(text: &str) -> Result<(Labels, f64), &'static str> {
     let mut rest = text.trim_start();
     let mut labels = Vec::new();
@@ -242,8 +251,8 @@ fn read_label_value(text: &str) -> Result<(String, &str), &'static str> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Sample {
-    /// Since the start of the process, or any other fixed moment.
+pub(crate) struct Sample {
+    /// Milliseconds since an arbitrary fixed origin.
     pub at_millis: u64,
     pub value: f64,
 }
@@ -252,10 +261,10 @@ pub struct Sample {
 #[derive(Debug)]
 pub struct Samples {
     window: Duration,
-    /// By metric.
+    /// Series by metric name and labels.
     series: BTreeMap<String, BTreeMap<Labels, VecDeque<Sample>>>,
     bytes: usize,
-    /// When samples that left the window are removed next.
+    /// Next time at which samples outside the window are removed.
     expire_at: Duration,
 }
 
@@ -272,18 +281,17 @@ impl fmt::Display for SamplesFull {
 impl std::error::Error for SamplesFull {}
 
 impl Samples {
-    /// `window`: the longest range of the queries, or the look-back time of instant selectors if that is longer.
+    /// Creates a store that keeps samples for `window`: the longest range or look-back time of the queries.
     pub fn new(window: Duration) -> Self {
         Self { window, series: BTreeMap::new(), bytes: 0, expire_at: Duration::ZERO }
     }
 
     /// Adds what was scraped at `at`. `instance` tells the series of one pod from those of another.
     ///
-    /// Of samples that are not newer than the last one of their series, such as duplicates in one response, the first
-    /// stays.
+    /// Samples that are not newer than the last one of their series, such as duplicates in one response, are ignored.
     ///
     /// # Errors
-    /// When there is no space for all of it. Then nothing is added.
+    /// Fails, and adds nothing, if the memory limit would be exceeded.
     pub fn record(
         &mut self,
         at: Duration,

@@ -18,7 +18,7 @@ const fn secs(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// `expected` is a part of the error.
+/// Checks that `query` is rejected with an error that contains `expected`.
 #[track_caller]
 fn check_rejected(query: &str, expected: &str) {
     let error = parse(query).expect_err(query).to_string();
@@ -334,7 +334,7 @@ fn behavior_limits_the_speed() {
     check_steps(&blocked, 0, &[(0, 8, 8), (100, 0, 8)]);
 }
 
-/// Splits `text` at the given places.
+/// Parses `text` in chunks of the given lengths.
 fn parse_in_parts(text: &[u8], parts: &[usize]) -> Result<Vec<MetricValue>, ScrapeError> {
     let wanted = BTreeSet::from(["x".to_owned()]);
     let (mut parser, mut rest) = (ScrapeParser::new(&wanted), text);
@@ -407,7 +407,7 @@ proptest! {
         prop_assert_eq!(readings, expected.collect::<Vec<_>>());
     }
 
-    /// Whatever is wanted: within each period the replicas change by no more than the policy's value.
+    /// Replicas change by no more than the policy's value within each period, whatever is wanted.
     #[test]
     fn policies_hold_in_every_period(
         steps in proptest::collection::vec((1_u64..20, 0_u32..60), 1..60),

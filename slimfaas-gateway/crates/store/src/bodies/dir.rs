@@ -1,8 +1,8 @@
-//! The files: `<element>` is a complete body, `<element>.part` and `<element>.fetch` are incomplete ones, and
-//! `<element>.damaged` did not match its digest.
+//! The directory of body files: `<id>` is a complete body, `<id>.part` and `<id>.fetch` are incomplete ones, and
+//! `<id>.damaged` did not match its digest.
 //!
-//! All functions block. A file is renamed to its element's name after a sync, so that a file with that name is complete
-//! even after a crash.
+//! All functions block. A file gets its final name after a sync, so a file with that name is complete even after a
+//! crash.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,8 +19,8 @@ use slimfaas_model::request::BodyFile;
 
 use crate::private;
 
-/// After this many bytes an incomplete file is synced, which bounds the duration of its last sync, and the free disk
-/// space is checked.
+/// Bytes written to an incomplete file between two syncs and checks of free space. Bounds the duration of the last
+/// sync.
 const SYNC_EVERY: u64 = 16 << 20;
 
 const READ_BYTES: usize = 256 << 10;
@@ -37,12 +37,12 @@ pub(super) struct Directory {
     bytes: AtomicU64,
 }
 
-/// How a body arrives.
+/// Direction in which a body is transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
-    /// From the client, or from the peer that received it from the client.
+    /// The client sends the body, directly or through a peer.
     Pushed,
-    /// From a peer that this node called.
+    /// This node requests the body from a peer.
     Fetched,
 }
 
@@ -139,7 +139,7 @@ impl Directory {
         Ok(FileCheck::Intact(file))
     }
 
-    /// Renames a corrupt file. It is kept until its element is done, as it may be the only copy.
+    /// Renames a corrupt file. It is kept until its request is done, as it may be the only copy.
     pub(super) fn set_aside(&self, id: RequestId) -> io::Result<()> {
         let moved = std::fs::metadata(self.whole(id)).and_then(|metadata| {
             std::fs::rename(self.whole(id), self.named(id, CORRUPT))?;
@@ -152,7 +152,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Up to `max` bytes from `offset` on; `None`: there is no such file.
+    /// Reads up to `max` bytes at `offset`. Returns `None` if there is no such file.
     pub(super) fn read(&self, id: RequestId, offset: u64, max: usize) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = private::if_exists(File::open(self.whole(id)))? else { return Ok(None) };
         let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -219,7 +219,7 @@ pub(super) struct PartialBody {
 }
 
 impl PartialBody {
-    /// `expected`: the length of the body, as far as it is known.
+    /// Creates the file if the disk has room for `expected` bytes, the length of the body as far as it is known.
     pub(super) fn create(dir: &Arc<Directory>, id: RequestId, coming: Transfer, expected: u64) -> io::Result<Self> {
         dir.check_room(expected)?;
         let path = dir.named(id, if coming == Transfer::Pushed { PART } else { FETCH });
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_file_gets_its_elements_name() {
+    fn a_complete_file_is_named_after_its_request() {
         let (scratch, dir) = dir(0);
         let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap();
         part.append(b"ab").unwrap();
@@ -347,7 +347,7 @@ mod tests {
         let (scratch, dir) = dir(0);
         drop(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
         assert_eq!(names(&scratch), [""; 0]);
-        // Also those of a killed process, at the next start.
+        // The next start removes those of a killed process.
         let whole = put(&dir, id(2), b"whole");
         std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
         std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched, 0).unwrap());

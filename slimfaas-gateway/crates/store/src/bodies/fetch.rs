@@ -17,22 +17,25 @@ use super::{BodiesShared, add, blocking};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Calls for one part before the next peer is tried.
+/// Maximum attempts to fetch one part before the next peer is tried.
 const CALLS_MAX: u32 = 2;
 
-/// Poll interval while the body is arriving by another way.
+/// Poll interval while another task receives the body.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why a body is unavailable.
+/// Reason why a body is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Missing {
-    /// No voter has it, so a retry cannot succeed.
-    #[error("no gateway node has the body")]
+    /// No voter has the body, so a retry cannot succeed.
+    #[error("no gateway has the body")]
     Nowhere,
-    #[error("the gateway nodes that may have the body cannot be reached")]
+    /// A voter that may have the body did not answer.
+    #[error("the gateways that may have the body cannot be reached")]
     Unreachable,
+    /// This node's disk has no room for the fetched body.
     #[error("the disk is nearly full")]
     Full,
+    /// This node's disk failed with the given error.
     #[error("the body cannot be read: {0}")]
     Failed(String),
 }
@@ -42,7 +45,7 @@ enum FetchOutcome {
     Got,
     Absent,
     Unreachable,
-    /// Its content did not match the digest.
+    /// The peer's copy did not match the digest.
     Corrupt,
     Failed(io::Error),
 }
@@ -63,7 +66,7 @@ pub(super) async fn open(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFi
 pub(super) async fn set_aside(shared: &Arc<BodiesShared>, id: RequestId) -> io::Result<()> {
     add(&shared.stats.corrupt);
     tracing::warn!(
-        element = %id,
+        request = %id,
         "the body of a queued request is corrupt on this node's disk; fetching it from a peer"
     );
     shared.on_disk(move |dir| dir.set_aside(id)).await
@@ -85,7 +88,7 @@ pub(super) async fn obtain(shared: &Arc<BodiesShared>, id: RequestId, file: Body
     }
 }
 
-/// The right to fetch a body, so that it is fetched once.
+/// An exclusive claim on fetching a body, released on drop.
 pub(super) struct Claim<'a> {
     shared: &'a BodiesShared,
     id: RequestId,
@@ -109,7 +112,7 @@ impl Drop for Claim<'_> {
 /// Tries one peer after the other.
 async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
     let mut others = shared.others();
-    // Ready peers first, each body beginning with another one.
+    // Ready peers come first, rotated by id to spread the load.
     others.sort_by_key(|peer| !peer.ready);
     if !others.is_empty() {
         let ready = others.iter().filter(|peer| peer.ready).count().max(1);
@@ -121,7 +124,7 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
         match ask(shared, client, peer, id, file).await {
             FetchOutcome::Got => {
                 add(&shared.stats.repaired);
-                tracing::debug!(element = %id, from = %peer.name, "fetched the body of a queued request");
+                tracing::debug!(request = %id, from = %peer.name, "fetched the body of a queued request");
                 return Ok(());
             }
             FetchOutcome::Absent => denied.push(Arc::clone(&peer.name)),
@@ -130,11 +133,11 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
                 denied.push(Arc::clone(&peer.name));
                 add(&shared.stats.corrupt);
                 tracing::warn!(
-                    element = %id,
+                    request = %id,
                     from = %peer.name,
                     "received a corrupt body of a queued request; trying the next peer"
                 );
-                // Has the peer verify its file.
+                // Asks the peer to verify its file.
                 let _unanswered = call(client, peer, ReadCall::Suspect { id, file }).await.is_none();
             }
             FetchOutcome::Failed(error) => return Err(failed(&error)),
@@ -180,7 +183,7 @@ async fn ask(
     }
 }
 
-/// Removing a large file blocks.
+/// Drops an incomplete body on a blocking thread, because removing a large file is slow.
 async fn drop_part(part: PartialBody, asked: FetchOutcome) -> FetchOutcome {
     let dropped = blocking(move || {
         drop(part);

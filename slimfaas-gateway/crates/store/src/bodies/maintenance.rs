@@ -1,4 +1,4 @@
-//! Makes the directory match the state: fetches missing bodies, and removes files without an element.
+//! Makes the directory match the state: fetches missing bodies, and removes files without a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,27 +19,28 @@ use super::{BodiesShared, add, blocking};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After a failed fetch: the peers that have the body may be restarting.
+/// Delay after a failed fetch: the peers that have the body may be restarting.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// After a report that a body is missing, to collect further ones.
+/// Delay after a report of a missing body, to batch further reports.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// Shorter than the others, because a full disk rejects all asynchronous calls.
+/// Interval between measurements of free disk space. It is short because a full disk rejects all asynchronous requests.
 const ROOM_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A body is older than its element by its last sync and the element's proposal: a minute and a half at most.
+/// Age at which a file without a request is removed. A file precedes its request by at most 90 seconds: the last sync
+/// and the proposal.
 const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Parallel fetches: few, so that deliveries have the network first.
+/// Maximum number of concurrent fetches. It is low so that deliveries get most of the bandwidth.
 const FETCHES: usize = 2;
 
 /// Rows of the state that are read at once.
 const PAGE: usize = 1024;
 
-/// For this node to catch up when a peer asks how many bodies it lacks.
+/// Maximum wait to catch up with the log when a peer asks how many bodies this node lacks.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(2);
 
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(250);
@@ -82,12 +83,12 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
     }
 }
 
-/// Files without an element, and since when.
+/// Files without a queued request, and when each was first seen.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Orphans(BTreeMap<RequestId, Instant>);
 
 impl Orphans {
-    /// Replaces the files without an element, and returns those that are old enough to be removed.
+    /// Replaces the files without a request, and returns those that are old enough to be removed.
     pub(super) fn update(&mut self, files: impl IntoIterator<Item = RequestId>, now: Instant) -> Vec<RequestId> {
         let former = std::mem::take(&mut self.0);
         self.0 = files.into_iter().map(|id| (id, former.get(&id).copied().unwrap_or(now))).collect();
@@ -99,9 +100,9 @@ impl Orphans {
 /// Differences between the state and the directory.
 #[derive(Default)]
 struct Differences {
-    /// Named by elements, and not in the directory.
+    /// Bodies of queued requests that are not in the directory.
     missing: Vec<(RequestId, BodyFile)>,
-    /// In the directory, and not named by elements.
+    /// Files that no queued request refers to.
     orphans: BTreeSet<RequestId>,
 }
 
@@ -141,14 +142,14 @@ impl BodiesShared {
     }
 }
 
-/// Removes files without an element, once the state includes everything that was acknowledged.
+/// Removes files without a request, once the state includes everything that was acknowledged.
 pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     if shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_err() {
         return;
     }
     for id in old {
         if shared.store.body(id).is_ok_and(|body| body.is_none()) {
-            tracing::info!(element = %id, "removing a request body without a queued request");
+            tracing::info!(request = %id, "removing a request body without a queued request");
             add(&shared.stats.swept);
             shared.release(id).await;
         }
@@ -184,7 +185,7 @@ async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(RequestId, BodyF
 async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>) -> Vec<Missing> {
     let total = missing.len();
     let fetches = missing.into_iter().map(|(id, file)| async move {
-        // The element may be done by now.
+        // The request may be done by now.
         if shared.store.body(id).ok().flatten() != Some(file) {
             return None;
         }
@@ -201,7 +202,7 @@ async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>)
     failures
 }
 
-/// How many bodies of acknowledged requests this node lacks. It begins to fetch them.
+/// Counts the bodies of acknowledged requests that this node lacks, and starts fetching them.
 pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
     shared.store.catch_up(MISSING_TIMEOUT).await.map_err(io::Error::other)?;
     let missing = lacking(shared).await?;
@@ -224,7 +225,7 @@ pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
     }
 }
 
-/// Whether a peer is up and lacks bodies, or does not know.
+/// Returns whether a peer is up and lacks bodies, or does not know.
 async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
     let deadline = clock::now() + 2 * MISSING_TIMEOUT;
     match client.call(peer.address, CallKind::BodyRead, ReadCall::Missing.encode(), deadline).await {
@@ -238,13 +239,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_removed_after_a_quarter_of_an_hour_without_an_element() {
+    fn files_are_removed_after_a_quarter_of_an_hour_without_a_request() {
         let id = |number: u8| RequestId([number; 16]);
         let (mut orphans, start) = (Orphans::default(), clock::now());
         let minutes = |minutes: u64| start + Duration::from_secs(60 * minutes);
         assert_eq!(orphans.update([id(1), id(2)], start), []);
         assert_eq!(orphans.update([id(1)], minutes(10)), []);
-        // File 2 had an element meanwhile, so its age starts again.
+        // File 2 had a request meanwhile, so its age starts again.
         assert_eq!(orphans.update([id(1), id(2)], minutes(14)), []);
         assert_eq!(orphans.update([id(1), id(2)], minutes(15)), [id(1)]);
         assert_eq!(orphans.update([id(2)], minutes(28)), []);

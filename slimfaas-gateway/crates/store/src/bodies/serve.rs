@@ -16,21 +16,21 @@ use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply, WriteCall, WriteReply};
 use super::{BodiesShared, blocking, fetch, maintenance};
 
-/// Bodies that arrive from peers at the same time. Each peer sends at most `UPLOADS_MAX`.
+/// Maximum number of bodies that peers send concurrently. Each peer sends at most `UPLOADS_MAX`.
 const INCOMING_MAX: usize = 512;
 
 /// An incoming body without any call for this long is dropped. Peers call more often even if their client sends
 /// nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// After this time without a call, a body is fetched instead of waited for.
+/// Idle time after which an incoming body is fetched instead of awaited.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A body that a peer is sending.
 pub(super) struct IncomingBody {
-    /// `None`: not begun, or failed. Locked during writes.
+    /// The incomplete file, locked during writes; `None` before the first part and after a failure.
     part: Mutex<Option<PartialBody>>,
-    /// The [`Tick`] of the last call about it.
+    /// The [`Tick`] of the last call about this body.
     touched: AtomicU64,
 }
 
@@ -65,7 +65,7 @@ impl PeerService for BodyReads {
         Box::pin(async move {
             let read = ReadCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
             let found = match read {
-                ReadCall::Part { id, offset, max } => self.0.give(id, offset, max).await,
+                ReadCall::Part { id, offset, max } => self.0.read_part(id, offset, max).await,
                 ReadCall::Missing => maintenance::missing(&self.0).await.map(ReadReply::Missing),
                 ReadCall::Suspect { id, file } => self.0.verify(id, file).await,
             };
@@ -185,15 +185,15 @@ impl BodiesShared {
         discarded
     }
 
-    async fn give(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
+    async fn read_part(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
         let max = usize::try_from(max).unwrap_or(PART_BYTES).min(PART_BYTES);
         let read = self.on_disk(move |dir| dir.read(id, offset, max)).await?;
         Ok(read.map_or(ReadReply::Absent, |bytes| ReadReply::Part(bytes.into())))
     }
 
-    /// A peer received corrupt content from here.
+    /// Verifies a file after a peer reported it as corrupt.
     async fn verify(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<ReadReply> {
-        // Files that no element names are ignored.
+        // Files that no request names are ignored.
         if self.store.body(id).ok().flatten() != Some(file) {
             return Ok(ReadReply::Absent);
         }
@@ -204,7 +204,7 @@ impl BodiesShared {
         Ok(ReadReply::Absent)
     }
 
-    /// Whether a peer is sending the body.
+    /// Returns whether a peer is sending the body.
     pub(super) fn is_incoming(&self, id: RequestId) -> bool {
         self.incoming.lock().get(&id).is_some_and(|incoming| incoming.silence() < STALLED_AFTER)
     }

@@ -2,4 +2,4 @@
 
 mod corruption;
 mod failures;
-mod life;
+mod lifecycle;

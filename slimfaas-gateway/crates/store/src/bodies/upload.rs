@@ -1,4 +1,4 @@
-//! Stores the body of a new element: on this node's disk and on its peers' at the same time, until a majority has it.
+//! Stores the body of a new request: on this node's disk and on its peers' at the same time, until a majority has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,47 +19,51 @@ use super::dir::{PartialBody, Transfer, is_full};
 use super::wire::{self, PART_BYTES, PART_HEAD_BYTES, WriteCall, WriteReply};
 use super::{BodiesShared, UploadFailure, add, blocking};
 
-/// For one of the `UPLOADS_MAX` permits.
+/// Maximum wait for one of the `UPLOADS_MAX` permits.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For this node to learn who votes, after its start.
+/// Maximum wait for the Raft membership after startup.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Data of a slow client is sent after this time even if it fills no part, so that peers keep the upload.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For peers that lag a little, after the body is stored. The upload keeps its permit meanwhile.
+/// Maximum wait for lagging peers after the body is stored. The upload keeps its permit meanwhile.
 const LAGGARDS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Parts that wait for a peer while one is being sent.
 const QUEUED_PARTS: usize = 2;
 
-/// How long a peer that is not needed for a majority may delay a part. It fetches the body later.
+/// Maximum delay of a part by a peer that is not needed for a majority. A slower peer fetches the body later.
 const LAG_MAX: Duration = Duration::from_secs(2);
 
-/// The same for a peer that has not answered its last call.
+/// Replaces [`LAG_MAX`] for a peer that has not answered its last call.
 const SILENT_LAG_MAX: Duration = Duration::from_millis(250);
 
-/// The same for a peer that is needed for a majority: longer than an election or a short partition.
+/// Maximum delay of a part by a peer that is needed for a majority: longer than an election or a short partition.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
-/// For a peer's last sync.
+/// Maximum wait for a peer's last sync.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Calls are repeated, so this is shorter than [`STALL_MAX`].
+/// Timeout of one call. It is shorter than [`STALL_MAX`] to leave time for a retry.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a body was not stored.
+/// Reason why a body was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UploadError {
+    /// No upload permit became free in time.
     #[error("too many uploads are in progress")]
     Busy,
+    /// The disk of this node, or of too many peers, has reached its reserve.
     #[error("the disk is nearly full")]
     Full,
-    #[error("no majority of gateway nodes stored it")]
+    /// Too few voters acknowledged the body.
+    #[error("no majority of gateways stored it")]
     NoMajority,
+    /// A local write failed, or the worker has stopped.
     #[error("this node's disk failed, or the node is stopping")]
     Failed,
 }
@@ -75,27 +79,32 @@ enum Piece {
     End,
 }
 
-/// A body on the disks of a majority, before its element is stored. If it is dropped, the body remains until the sweep
-/// knows whether an element names it.
+/// A body on the disks of a majority, before its request is stored. If it is dropped, the body remains until the sweep
+/// knows whether a request names it.
 pub struct StoredBody {
+    /// Length and digest of the body.
     pub file: BodyFile,
     is_kept: oneshot::Sender<bool>,
 }
 
 impl StoredBody {
-    /// Its element is in the log.
+    /// Keeps the body, because its request is in the log.
     pub fn keep(self) {
         let _stopped = self.is_kept.send(true).is_err();
     }
 
-    /// Its element was rejected.
+    /// Removes the body from all nodes, because its request was rejected.
     pub fn discard(self) {
         let _stopped = self.is_kept.send(false).is_err();
     }
 }
 
 impl Upload {
-    /// Waits while earlier data is being sent.
+    /// Appends data to the body. Waits while earlier data is being sent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full or failing, or if a majority can no longer store the body.
     pub async fn write(&mut self, data: Bytes) -> Result<(), UploadError> {
         match self.pieces.send(Piece::Data(data)).await {
             Ok(()) => Ok(()),
@@ -104,6 +113,10 @@ impl Upload {
     }
 
     /// Resolves once everything that was written is on the disks of a majority.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full or failing, or if no majority has stored the body.
     pub async fn finish(mut self) -> Result<StoredBody, UploadError> {
         let _ended = self.pieces.send(Piece::End).await.is_err();
         self.end().await
@@ -153,7 +166,7 @@ async fn try_begin(shared: &Arc<BodiesShared>, id: RequestId, expected: u64) -> 
     Ok(Upload { pieces, done: done_out })
 }
 
-/// Runs an upload until the body is stored and its element's outcome is known.
+/// Runs an upload until the body is stored and its request's outcome is known.
 pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
     let UploadTask { id, part, expected, pieces, done, _permit } = task;
     let mut copies = BodyCopies::begin(&shared);
@@ -161,10 +174,12 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
         Ok(file) => {
             let (is_kept, is_kept_out) = oneshot::channel();
             let is_wanted = done.send(Ok(StoredBody { file, is_kept })).is_ok();
-            // If it is not known whether the element was stored, the body is kept for the sweep to decide.
+            // If it is not known whether the request was stored, the body is kept for the sweep to decide.
             if is_wanted && is_kept_out.await.unwrap_or(true) {
                 add(&shared.stats.stored);
-                let _late = tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards()).await.is_err();
+                if tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards()).await.is_err() {
+                    cov_mark::hit!(lagging_peer_times_out);
+                }
                 return;
             }
             UploadFailure::NotStored
@@ -255,7 +270,7 @@ impl UploadError {
     }
 }
 
-/// Whether a majority of the voters has a body, or can still get it.
+/// Progress of a body towards a majority of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Majority {
     Reached,
@@ -263,7 +278,7 @@ enum Majority {
     Impossible,
 }
 
-/// `stored`: nodes that have the body; `candidates`: names of nodes that may get it.
+/// Compares the voters with the nodes that have `stored` the body and the `candidates` that may still get it.
 fn majority(voters: &BTreeMap<u64, String>, stored: &BTreeSet<u64>, candidates: &BTreeSet<Arc<str>>) -> Majority {
     let needed = voters.len() / 2 + 1;
     let have = voters.keys().filter(|node| stored.contains(node)).count();
@@ -277,7 +292,7 @@ fn majority(voters: &BTreeMap<u64, String>, stored: &BTreeSet<u64>, candidates: 
     }
 }
 
-/// Whether a majority could store a new upload if all listed peers are up.
+/// Returns whether a majority could store a new upload if all listed peers are up.
 fn is_majority_possible(shared: &BodiesShared) -> bool {
     let peers = shared.others().into_iter().map(|peer| peer.name);
     let candidates = peers.filter(|_| shared.client.is_some()).chain([Arc::clone(&shared.name)]).collect();
@@ -291,14 +306,14 @@ struct BodyCopies {
     open: BTreeMap<SocketAddr, BodyCopy>,
     addresses: Vec<SocketAddr>,
     stored: BTreeSet<u64>,
-    /// Whether a peer's disk is full.
+    /// True if a peer's disk is full.
     is_full: bool,
 }
 
 struct BodyCopy {
     name: Arc<str>,
     parts: mpsc::Sender<Bytes>,
-    /// Whether the peer answered the last call.
+    /// True if the peer answered the last call.
     answers: Arc<AtomicBool>,
     task: AbortHandle,
 }
@@ -350,7 +365,7 @@ impl BodyCopies {
         self.collect_ended();
     }
 
-    /// After this node has stored the body: waits until a majority has it, or cannot get it any more.
+    /// Waits until a majority has the body, or can no longer get it. This node must have stored it.
     async fn reach_majority(&mut self) -> bool {
         self.stored.insert(self.shared.node());
         // Each task has a timeout.
@@ -383,7 +398,7 @@ impl BodyCopies {
         futures::future::join_all(calls).await;
     }
 
-    /// `without`: as if this peer did not get the body.
+    /// Evaluates the majority, assuming that the peer `without` does not get the body.
     fn majority(&self, without: Option<SocketAddr>) -> Majority {
         let open = self.open.iter().filter(|(to, _)| Some(**to) != without);
         let mut candidates: BTreeSet<Arc<str>> = open.map(|(_, copy)| Arc::clone(&copy.name)).collect();
@@ -432,7 +447,7 @@ async fn push(
     None
 }
 
-/// Repeats the call until it is answered, as parts may arrive twice.
+/// Retries the call until it is answered; parts are idempotent.
 async fn push_part(
     client: &PeerClient,
     to: SocketAddr,
@@ -478,7 +493,7 @@ mod tests {
         check(THREE, &[1], &["c"], Majority::Possible);
         check(THREE, &[1, 3], &[], Majority::Reached);
         check(THREE, &[1], &[], Majority::Impossible);
-        // Node 9 is no voter, whatever its name.
+        // Node 9 is not a voter, whatever its name.
         check(THREE, &[1, 9], &[], Majority::Impossible);
         check(THREE, &[1, 9], &["b"], Majority::Possible);
         // The voters are not known yet.

@@ -1,4 +1,4 @@
-//! The binary form of calls between peers about bodies.
+//! The binary form of calls between peers about bodies. Pure.
 
 use bytes::{Bytes, BytesMut};
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer};
@@ -9,23 +9,23 @@ use slimfaas_model::request::BodyFile;
 /// call noticeable.
 pub(super) const PART_BYTES: usize = 256 << 10;
 
-/// Before the data of [`WriteCall::Part`].
+/// Bytes that precede the data of [`WriteCall::Part`].
 pub(super) const PART_HEAD_BYTES: usize = 1 + 16 + 8 + 8;
 
-/// Calls of `Kind::BodyWrite`. Each may be repeated.
+/// Calls of `CallKind::BodyWrite`. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteCall {
-    /// `expected`: the length of the body, as far as it is known.
+    /// Appends data. `expected` is the length of the body in bytes, as far as it is known.
     Part { id: RequestId, offset: u64, expected: u64, data: Bytes },
     /// The body is complete. Answered once it is on the disk.
     Finish { id: RequestId, file: BodyFile },
-    /// The upload failed, or its element was rejected.
+    /// The upload failed, or its request was rejected.
     Discard { id: RequestId },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteReply {
-    /// `node`: the id of the peer, which changes with its disk.
+    /// The call succeeded. `node` is the id of the peer, which changes with its disk.
     Done { node: u64 },
     /// The disk is nearly full.
     Full,
@@ -33,10 +33,10 @@ pub(super) enum WriteReply {
     Unknown,
 }
 
-/// Calls of `Kind::BodyRead`.
+/// Calls of `CallKind::BodyRead`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadCall {
-    /// Up to `max` bytes.
+    /// Reads up to `max` bytes at `offset`.
     Part { id: RequestId, offset: u64, max: u32 },
     /// Asks how many bodies the peer lacks, and has it fetch them now.
     Missing,
@@ -83,7 +83,7 @@ impl WriteCall {
         writer.0.into()
     }
 
-    /// The data of a part shares the memory of `bytes`.
+    /// Decodes a call. The data of a part shares the memory of `bytes`.
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes.clone());
         let write = match reader.byte()? {
@@ -185,7 +185,7 @@ impl ReadReply {
     }
 }
 
-/// Whether an encoded call is [`WriteCall::Finish`].
+/// Returns whether an encoded call is [`WriteCall::Finish`].
 pub(super) fn is_finish(call: &[u8]) -> bool {
     call.first() == Some(&2)
 }

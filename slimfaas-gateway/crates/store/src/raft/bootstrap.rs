@@ -1,10 +1,10 @@
-//! How a node without a log gets one: it bootstraps a cluster, or waits until the leader of an existing one adds it.
+//! Initializes a node without a log: it bootstraps a cluster, or waits until the leader of an existing one adds it.
 //!
 //! Two nodes must never both bootstrap. A node does so only if no other node is listed, or if its own name is the first
 //! of all that are listed and no other node has a log. The first node is waited for however long it is away: it may
-//! have a log, and what it stored would be lost to a cluster that the others bootstrap meanwhile. The first node waits in
-//! the same way for the others, unless all are new: then there may be no room for them. Nodes that are not desired never
-//! bootstrap.
+//! have a log, and what it stored would be lost to a cluster that the others bootstrap meanwhile. The first node waits
+//! in the same way for the others, unless all are new: then there may be no room for them. Nodes that are not desired
+//! never bootstrap.
 //!
 //! Lists may lag, so that two new nodes each have one without the other. A node therefore counts the peers that called
 //! it too, and reports that it has a log as soon as it has decided to bootstrap. Of two nodes that decide at the same
@@ -31,19 +31,19 @@ use super::writer::{Job, WriterHandle};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The first of new nodes waits this long for listed peers that do not run: there may be no room for them in the cluster.
+/// Maximum wait of the first new node for listed peers that are not running: their pods may be unschedulable.
 const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Peers that called within this time, several of their polls, may be about to bootstrap.
 const RECENT_HELLO: Duration = Duration::from_secs(2);
 
-/// What a node without a log knows of a peer.
+/// State of a peer, as seen by a node without a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BootstrapPeer {
     HasLog,
     HasNone,
     Silent,
-    /// It does not run, and its grace period is over.
+    /// The peer is not running, and its grace period is over.
     Absent,
 }
 
@@ -57,9 +57,9 @@ fn blocked_by<'a>(name: &str, peers: &'a BTreeMap<String, BootstrapPeer>) -> Vec
 }
 
 pub(super) struct BootstrapOptions {
-    /// How long an empty list of peers may still be incomplete.
+    /// Time during which an empty list of peers may still be incomplete.
     pub(super) after: Duration,
-    /// Corrupt files with this node's former content. With any, it only joins.
+    /// Corrupt files with this node's former content. If there are any, the node never bootstraps.
     pub(super) corrupt_files: Vec<PathBuf>,
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn run(context: StoreContext, disk: Arc<WriterHandle>, options:
                 if is_excluded {
                     tracing::warn!(
                         node = name,
-                        "not in the list of gateway nodes; nothing is stored here until it is added"
+                        "not in the list of gateways; nothing is stored here until it is added"
                     );
                 } else {
                     tracing::warn!(

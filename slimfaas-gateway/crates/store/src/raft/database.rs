@@ -23,23 +23,23 @@ use super::wire;
 use crate::private;
 use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, Tables};
 
-/// redb's page cache: most of the store's memory.
+/// Size of redb's page cache, which is most of the store's memory.
 const CACHE_BYTES: usize = 48 << 20;
 
-const SUM_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 type BytesTable<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
 
 /// The table of Raft's own rows.
 pub(super) const RAFT: BytesTable<'static> = TableDefinition::new("raft");
 
-/// That table's number in checksums.
+/// Number of the [`RAFT`] table in checksums.
 const RAFT_SUM: u8 = 0xf1;
 
 /// Prefix of the keys of Raft's rows in the state's table, and its number in their checksums.
 const OWN_SUM: u8 = 0xf2;
 
-/// The state's table is named by this and its generation.
+/// Prefix of the state table's name; the generation follows it.
 const STATE: &str = "state.";
 
 /// Opens or creates the file. redb cannot open a partly created file, so it is created under another name and renamed.
@@ -77,11 +77,7 @@ impl StoreBackend {
     }
 }
 
-pub(super) fn failed(error: impl std::error::Error + Send + Sync + 'static) -> TableError {
-    TableError::Database(Box::new(error))
-}
-
-pub(super) fn sum(table: u8, key: &[u8], value: &[u8]) -> [u8; SUM_BYTES] {
+pub(super) fn sum(table: u8, key: &[u8], value: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&[table]);
     hasher.update(key);
@@ -89,12 +85,12 @@ pub(super) fn sum(table: u8, key: &[u8], value: &[u8]) -> [u8; SUM_BYTES] {
     hasher.finalize().to_be_bytes()
 }
 
-/// A stored value without its checksum, if that is right.
+/// Verifies the checksum of a stored value, and returns the value without it.
 pub(super) fn checked(table: u8, key: &[u8], stored: &[u8]) -> std::result::Result<Bytes, &'static str> {
-    let at = stored.len().checked_sub(SUM_BYTES).ok_or("is too short")?;
+    let at = stored.len().checked_sub(CHECKSUM_BYTES).ok_or("is too short")?;
     let (value, found) = stored.split_at(at);
     if sum(table, key, value) != found {
-        return Err("does not have its checksum: the disk changed it");
+        return Err("has a checksum mismatch: the data on disk is corrupt");
     }
     Ok(Bytes::copy_from_slice(value))
 }
@@ -105,8 +101,8 @@ pub(super) fn put(
     key: &[u8],
     value: &[u8],
 ) -> Result<()> {
-    let mut place = table.insert_reserve(key, value.len() + SUM_BYTES).map_err(failed)?;
-    let (content, end) = place.as_mut().split_at_mut(value.len());
+    let mut buffer = table.insert_reserve(key, value.len() + CHECKSUM_BYTES).map_err(TableError::database)?;
+    let (content, end) = buffer.as_mut().split_at_mut(value.len());
     content.copy_from_slice(value);
     end.copy_from_slice(&sum(number, key, value));
     Ok(())
@@ -125,7 +121,7 @@ pub(super) mod row {
     pub(crate) const MEMBERSHIP: &str = "membership";
     /// Requests of entries below this index were copied to the state.
     pub(crate) const SETTLED: &str = "settled";
-    /// Of the present state table.
+    /// Generation of the current state table.
     pub(crate) const GENERATION: &str = "generation";
     /// This node's id.
     pub(crate) const NODE: &str = "node";
@@ -145,7 +141,7 @@ pub(super) fn raft_row(
     table: &impl ReadableTable<&'static [u8], &'static [u8]>,
     name: &'static str,
 ) -> Result<Option<Bytes>> {
-    let Some(stored) = table.get(name.as_bytes()).map_err(failed)? else { return Ok(None) };
+    let Some(stored) = table.get(name.as_bytes()).map_err(TableError::database)? else { return Ok(None) };
     let checked = checked(RAFT_SUM, name.as_bytes(), stored.value());
     checked.map(Some).map_err(|problem| TableError::corrupt(StateTable::Meta, name.as_bytes(), problem))
 }
@@ -173,11 +169,11 @@ fn decode_row<T>(
 
 /// The layout of this database's log, and the last purged entry. `None` in a new database.
 pub(super) fn log_row(database: &Database) -> Result<(Option<LogLayout>, Option<LogId>)> {
-    let transaction = database.begin_read().map_err(failed)?;
+    let transaction = database.begin_read().map_err(TableError::database)?;
     let raft = match transaction.open_table(RAFT) {
         Ok(raft) => raft,
         Err(RedbTableError::TableDoesNotExist(_)) => return Ok((None, None)),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(TableError::database(error)),
     };
     Ok((read_raft_row(&raft, row::LOG, LogLayout::read)?, read_raft_row(&raft, row::PURGED, wire::read_log_id)?))
 }
@@ -189,14 +185,14 @@ pub(super) struct StateTables<'t> {
     log: &'t LogContents,
 }
 
-/// Where the requests of queued elements are read.
+/// Read access to the queued requests that are still in the log.
 pub(super) struct LogContents {
     pub(super) file: Arc<LogFile>,
     /// Requests of entries below this index are in the state.
     pub(super) settled: u64,
     /// The entry that is being applied, whose requests may be delivered at once.
     pub(super) applying: Option<(u64, Bytes)>,
-    /// The last entry read: elements are delivered in the order of the log.
+    /// The last entry read: requests are delivered in the order of the log.
     last: RefCell<Option<(u64, Bytes)>>,
 }
 
@@ -208,7 +204,7 @@ impl LogContents {
 
 impl<'t> StateTables<'t> {
     pub(super) fn open(transaction: &'t WriteTransaction, generation: u64, log: &'t LogContents) -> Result<Self> {
-        let table = transaction.open_table(BytesTable::new(&name(generation))).map_err(failed)?;
+        let table = transaction.open_table(BytesTable::new(&name(generation))).map_err(TableError::database)?;
         Ok(Self { table, log })
     }
 
@@ -222,18 +218,18 @@ impl<'t> StateTables<'t> {
 pub(crate) struct StateImage {
     state: ReadOnlyTable<&'static [u8], &'static [u8]>,
     log: LogPin,
-    /// The last entry read: consecutive elements of a snapshot usually have their requests in the same one.
+    /// The last entry read: consecutive requests of a snapshot usually have their requests in the same one.
     last: Mutex<Option<(u64, Bytes)>>,
 }
 
 impl StateImage {
-    /// The present state. While it exists, the disk space of its rows and requests is not reused.
+    /// The current state. While it exists, the disk space of its rows and requests is not reused.
     pub(super) fn now(database: &Database, file: &Arc<LogFile>) -> Result<Self> {
         // Before the transaction begins, so that the log still has its requests.
         let log = file.pin();
-        let transaction = database.begin_read().map_err(failed)?;
+        let transaction = database.begin_read().map_err(TableError::database)?;
         let generation = generation(&transaction)?;
-        let state = transaction.open_table(BytesTable::new(&name(generation))).map_err(failed)?;
+        let state = transaction.open_table(BytesTable::new(&name(generation))).map_err(TableError::database)?;
         Ok(Self { state, log, last: Mutex::default() })
     }
 
@@ -244,7 +240,7 @@ impl StateImage {
         read: impl FnOnce(&mut Reader) -> codec::Result<T>,
     ) -> Result<Option<T>> {
         let key = own_key(name);
-        let Some(stored) = self.state.get(&*key).map_err(failed)? else { return Ok(None) };
+        let Some(stored) = self.state.get(&*key).map_err(TableError::database)? else { return Ok(None) };
         let checked = checked(OWN_SUM, &key, stored.value());
         let row = checked.map_err(|problem| TableError::corrupt(StateTable::Meta, name.as_bytes(), problem))?;
         decode_row(Some(row), name, read)
@@ -252,7 +248,7 @@ impl StateImage {
 }
 
 pub(super) fn generation(transaction: &ReadTransaction) -> Result<u64> {
-    let raft = transaction.open_table(RAFT).map_err(failed)?;
+    let raft = transaction.open_table(RAFT).map_err(TableError::database)?;
     required_number(&raft, row::GENERATION)
 }
 
@@ -267,10 +263,10 @@ pub(super) fn required_number(
 /// Removes all state tables except one.
 pub(super) fn remove_others(transaction: &WriteTransaction, keep: u64) -> Result<()> {
     let kept = name(keep);
-    let tables: Vec<_> = transaction.list_tables().map_err(failed)?.collect();
+    let tables: Vec<_> = transaction.list_tables().map_err(TableError::database)?.collect();
     for table in tables {
         if table.name().starts_with(STATE) && table.name() != kept {
-            transaction.delete_table(table).map_err(failed)?;
+            transaction.delete_table(table).map_err(TableError::database)?;
         }
     }
     Ok(())
@@ -285,8 +281,8 @@ fn key_in(table: StateTable, key: &[u8]) -> TableKey {
     let mut bytes = [0; KEY_BYTES];
     bytes[0] = table as u8;
     match bytes.get_mut(1..=key.len()) {
-        Some(place) => {
-            place.copy_from_slice(key);
+        Some(buffer) => {
+            buffer.copy_from_slice(key);
             TableKey::Short(bytes, key.len() + 1)
         }
         None => TableKey::Long([&[table as u8], key].concat()),
@@ -321,14 +317,16 @@ fn value(
     key: &[u8],
 ) -> Result<Option<Bytes>> {
     let whole = key_in(of, key);
-    let Some(stored) = table.get(&*whole).map_err(failed)? else { return Ok(None) };
+    let Some(stored) = table.get(&*whole).map_err(TableError::database)? else { return Ok(None) };
     checked(of as u8, &whole, stored.value()).map(Some).map_err(|problem| TableError::corrupt(of, key, problem))
 }
 
 fn first(table: &impl ReadableTable<&'static [u8], &'static [u8]>, of: StateTable, from: &[u8]) -> Result<Option<Row>> {
     let (start, end) = (key_in(of, from), [of as u8 + 1]);
-    let Some(row) = table.range::<&[u8]>(&*start..&end[..]).map_err(failed)?.next() else { return Ok(None) };
-    let (key, stored) = row.map_err(failed)?;
+    let Some(row) = table.range::<&[u8]>(&*start..&end[..]).map_err(TableError::database)?.next() else {
+        return Ok(None);
+    };
+    let (key, stored) = row.map_err(TableError::database)?;
     let whole = key.value();
     let key = whole[1..].to_vec();
     match checked(of as u8, whole, stored.value()) {
@@ -365,7 +363,7 @@ impl Tables for StateTables<'_> {
     }
 
     fn remove(&mut self, table: StateTable, key: &[u8]) -> Result<()> {
-        self.table.remove(&*key_in(table, key)).map_err(failed)?;
+        self.table.remove(&*key_in(table, key)).map_err(TableError::database)?;
         Ok(())
     }
 

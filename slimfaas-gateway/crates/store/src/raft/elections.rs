@@ -1,46 +1,47 @@
-//! When this node asks for votes.
+//! The election timer.
 //!
 //! This replaces openraft's election timer, which draws a node's timeout once per process and checks it at fixed ticks:
 //! two followers with close timeouts then collided in one election after the other. Here every timeout is drawn anew.
 //! And of two candidates, the one with more of the log goes first: the other cannot win, and each of its attempts takes
 //! a term in which the first one cannot win either.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::Raft;
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use rand::RngCore;
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::Notify;
 
-use super::proposer::StoreContext;
-use super::types::{Entropy, LogId};
+use super::types::{Entropy, LogId, Types};
 
 /// A node rejects vote requests for this long after its last contact with a leader. Three and a half heartbeats
 /// tolerate a disk sync of 250 ms.
 pub(super) const LEASE: Duration = Duration::from_millis(350);
 
-/// Peers had their last contact with the leader at almost the same time.
+/// Margin added to the lease, because peers last heard from the leader at slightly different times.
 const LEASE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Timeouts are spread over this range. A vote takes two syncs and a round trip, a small part of it.
 const TIMEOUT_SPREAD: Duration = Duration::from_millis(250);
 
-/// The least time for votes to arrive before the next attempt.
+/// Minimum wait for votes before the next attempt.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// A timer that fires this late means that the process was suspended, and received no heartbeats. The election timeout
 /// starts again.
 const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
 
-/// What calls with peers revealed about leaders and candidates.
+/// Observations about leaders and candidates from calls with peers.
 #[derive(Default)]
 pub(super) struct ElectionState {
     /// Last contact with a leader, or with a candidate that will be one.
     leader_seen: Mutex<Option<Instant>>,
-    /// When a peer turned out to have more of the log.
+    /// Last time that a peer turned out to have a more recent log.
     behind: Mutex<Option<Instant>>,
-    /// Notified when a candidate has less of the log.
+    /// Signals that a competing candidate has a less recent log.
     ahead: Notify,
 }
 
@@ -57,15 +58,15 @@ impl ElectionState {
         self.leader_seen.lock().is_none_or(|seen| clock::now().saturating_duration_since(seen) > LEASE)
     }
 
-    /// Before this node answers a vote request. If it will grant the vote, it does not become a candidate while that is
-    /// being written.
+    /// Records an incoming vote request. If this node will grant the vote, it does not become a candidate while the
+    /// vote is being written.
     pub(super) fn before_vote(&self, request: &VoteRequest<u64>, last: Option<LogId>) {
         if self.is_lease_over() && request.last_log_id >= last {
             self.saw_leader();
         }
     }
 
-    /// After this node has answered a vote request.
+    /// Records this node's answer to a vote request.
     pub(super) fn after_vote(&self, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
         if response.vote_granted {
             self.saw_leader();
@@ -74,7 +75,7 @@ impl ElectionState {
         }
     }
 
-    /// A peer has answered this node's vote request.
+    /// Records a peer's answer to this node's vote request.
     pub(super) fn on_response(&self, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
         if response.vote_granted {
             return;
@@ -92,7 +93,7 @@ impl ElectionState {
     }
 }
 
-/// What the present timeout started with.
+/// The event that started the current timeout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ElectionPhase {
     /// Contact with a leader.
@@ -111,9 +112,8 @@ fn election_timeout(phase: ElectionPhase, random: u64) -> Duration {
 }
 
 /// Triggers elections while there is no contact with a leader. Returns when Raft has ended.
-pub(super) async fn run(context: StoreContext) {
-    let (raft, node) = (&context.raft, context.links.node);
-    let state = &context.links.elections;
+pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>) {
+    let leads = || raft.metrics().borrow().current_leader == Some(node);
     let mut server = raft.server_metrics();
     let (mut since, mut phase) = (clock::now(), ElectionPhase::Following);
     loop {
@@ -138,7 +138,7 @@ pub(super) async fn run(context: StoreContext) {
         let is_voter = || server.borrow().membership_config.voter_ids().any(|voter| voter == node);
         if let Some(seen) = state.leader_since(since) {
             (since, phase) = (seen, ElectionPhase::Following);
-        } else if was_suspended || is_outdated || !is_voter() || context.leads() {
+        } else if was_suspended || is_outdated || !is_voter() || leads() {
             (since, phase) = (now, ElectionPhase::Following);
         } else {
             (since, phase) = (now, ElectionPhase::Candidate);
@@ -170,7 +170,7 @@ mod tests {
         Some(LogId::new(CommittedLeaderId::new(1, 1), index))
     }
 
-    /// What the state has noted: a leader, being behind, being ahead.
+    /// Returns whether the state has recorded a leader, being behind, and being ahead.
     fn noted(state: &ElectionState) -> (bool, bool, bool) {
         let ahead = state.ahead.notified().now_or_never().is_some();
         (state.leader_seen.lock().is_some(), state.behind.lock().is_some(), ahead)

@@ -29,7 +29,7 @@ pub(super) mod kind {
     pub(crate) const CLOCK: u8 = 8;
 }
 
-/// In place of a node's id: any node. In place of a cluster's: none yet.
+/// Placeholder id: any node, or no cluster yet.
 pub(super) const UNSET: u64 = 0;
 
 pub(super) struct PeerLinks {
@@ -38,14 +38,14 @@ pub(super) struct PeerLinks {
     pub(super) desired: watch::Receiver<DesiredNodes>,
     pub(super) node: u64,
     pub(super) name: Arc<str>,
-    /// [`UNSET`] until this node belongs to a cluster.
+    /// Id of the cluster; [`UNSET`] until this node belongs to one.
     cluster: AtomicU64,
     last_seen: Mutex<BTreeMap<u64, Instant>>,
     /// Peers that sent a hello: when, and whether they had a log.
     hellos: Mutex<BTreeMap<String, (Instant, bool)>>,
-    /// Reported to peers as having a log, so that they wait for this node.
+    /// Makes this node report to peers that it has a log, so that they wait for it.
     pub(super) is_bootstrapping: AtomicBool,
-    pub(super) elections: ElectionState,
+    pub(super) elections: Arc<ElectionState>,
 }
 
 const HEADER_BYTES: usize = 1 + 3 * 8;
@@ -75,13 +75,13 @@ impl CallHeader {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RaftCallError {
-    /// The peer did not do it, and will not.
+    /// The peer did not execute the call, and will not.
     #[error("{0}")]
     NotServed(String),
-    /// The same, and it would not help to repeat the call: the peer's version does not know what it contains.
+    /// The peer's version does not support the call, so a retry would not help.
     #[error("{0}")]
     Unsupported(String),
-    /// There was no answer. The peer may have done it, or may do it later.
+    /// The peer did not answer. It may have executed the call, or may do so later.
     #[error("{0}")]
     Unknown(String),
     /// The peer failed, and may have done a part.
@@ -89,7 +89,7 @@ pub(super) enum RaftCallError {
     Failed(String),
 }
 
-/// Why a peer did not serve a call: the first byte of its answer, which is zero for success.
+/// Reason why a peer did not serve a call: the first byte of its answer, which is zero for success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallRefusal {
     NotThisNode = 1,
@@ -118,7 +118,7 @@ impl PeerLinks {
             last_seen: Mutex::default(),
             hellos: Mutex::default(),
             is_bootstrapping: AtomicBool::new(false),
-            elections: ElectionState::default(),
+            elections: Arc::default(),
         }
     }
 
@@ -130,7 +130,7 @@ impl PeerLinks {
         self.cluster.store(cluster, Ordering::Release);
     }
 
-    /// A peer called, or answered a call.
+    /// Records that a peer called, or answered a call.
     pub(super) fn saw(&self, node: u64) {
         self.last_seen.lock().insert(node, clock::now());
     }
@@ -143,7 +143,7 @@ impl PeerLinks {
         self.hellos.lock().insert(name, (clock::now(), has_log));
     }
 
-    /// Peers that sent a hello lately, and whether they had a log.
+    /// Peers that sent a hello recently, and whether they had a log.
     pub(super) fn recent_hellos(&self, within: Duration) -> Vec<(String, bool)> {
         let now = clock::now();
         let mut hellos = self.hellos.lock();
@@ -151,7 +151,7 @@ impl PeerLinks {
         hellos.iter().map(|(name, (_, has_log))| (name.clone(), *has_log)).collect()
     }
 
-    /// Calls a node at the present address of its name: pods return with other addresses.
+    /// Calls a node at the current address of its name: pods return with other addresses.
     pub(super) async fn call(
         &self,
         node: u64,

@@ -21,7 +21,7 @@ use openraft::{AnyError, EntryPayload, LogIdOptionExt, LogState, OptionalSend, R
 use parking_lot::Mutex;
 use redb::{Database, ReadableDatabase};
 
-use super::database::{self, failed, row};
+use super::database::{self, row};
 use super::logfile::LogFile;
 use super::shared::StoreShared;
 use super::types::{LogEntry, LogId, StorageError, Types, Vote};
@@ -29,10 +29,10 @@ use super::wire;
 use super::writer::{Job, WriterHandle};
 use crate::state::tables::{self, TableError};
 
-/// Durable entries that stay in memory, to be applied and for followers that lack little.
+/// Bytes of durable entries that stay in memory, to be applied and for followers with little lag.
 const CACHE_BYTES: usize = 8 << 20;
 
-/// Entries in one call to a follower.
+/// Approximate maximum bytes of entries in one call to a follower.
 const SEND_BYTES: usize = 2 << 20;
 
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub(super) struct RaftLog {
     memory: Arc<Mutex<LogCache>>,
 }
 
-/// Has at least all entries that are not durable yet.
+/// The tail of the log in memory, including all entries that are not durable yet.
 struct LogCache {
     purged: Option<LogId>,
     last: Option<LogId>,
@@ -104,10 +104,10 @@ pub(super) struct SavedLog {
 }
 
 impl SavedLog {
-    /// `last`: the last entry of the write-ahead log.
+    /// Reads the vote and the purge point. `last` is the last entry of the write-ahead log.
     pub(super) fn read(database: &Database, last: Option<LogId>) -> tables::Result<Self> {
-        let transaction = database.begin_read().map_err(failed)?;
-        let raft = transaction.open_table(database::RAFT).map_err(failed)?;
+        let transaction = database.begin_read().map_err(TableError::database)?;
+        let raft = transaction.open_table(database::RAFT).map_err(TableError::database)?;
         let vote = database::read_raft_row(&raft, row::VOTE, wire::read_vote)?;
         let purged = database::read_raft_row(&raft, row::PURGED, wire::read_log_id)?;
         Ok(Self { vote, purged, last })
@@ -135,7 +135,7 @@ impl LogCache {
     }
 }
 
-/// Whether this node appends the entry as the leader of its term.
+/// Returns whether this node appends the entry as the leader of its term.
 fn leads(me: u64, vote: Option<Vote>, entry: &LogEntry) -> bool {
     vote.is_some_and(|vote| {
         let leader = vote.leader_id;
@@ -162,9 +162,9 @@ impl RaftLogReader<Types> for RaftLog {
         self.read(from, below, usize::MAX).map_err(|error| self.read_failed(&error))
     }
 
-    /// For a follower, which assumes that the first entry is the one at `start`. A former leader may have purged that
-    /// before its last call; then nothing is returned, and openraft sends a heartbeat. openraft does not check where
-    /// the entries begin (databendlabs/openraft#1795).
+    /// Reads entries for a follower, which assumes that the first one is at `start`. A former leader may have purged
+    /// that before its last call; then nothing is returned, and openraft sends a heartbeat. openraft does not check
+    /// where the entries begin (databendlabs/openraft#1795).
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
         let entries = self.read(start, end, SEND_BYTES).map_err(|error| self.read_failed(&error))?;
         let is_whole = entries.first().is_some_and(|first| first.log_id.index == start);
@@ -173,7 +173,7 @@ impl RaftLogReader<Types> for RaftLog {
 }
 
 impl RaftLog {
-    /// A log that cannot be read stops the store.
+    /// Stops the store because its log cannot be read.
     fn read_failed(&self, error: &TableError) -> StorageError {
         self.shared.fail(error);
         StorageIOError::read_logs(AnyError::new(error)).into()

@@ -1,9 +1,9 @@
-//! The write-ahead log, which replaces a log in redb: pending entries take one sequential write and one sync, where redb
-//! writes a dozen scattered pages.
+//! The write-ahead log, which replaces a log in redb: pending entries take one sequential write and one sync, where
+//! redb writes a dozen scattered pages.
 //!
 //! Readers see one sequence of bytes that only grows. It is divided into slots of equal size, which are in the file in
 //! any order. Slots of purged entries are used again, so that the file is as large as the kept log, and writes need no
-//! new disk space. The places of the slots and the start of the log are a row of the database ([`LogLayout`]).
+//! new disk space. The physical slot numbers and the start of the log are a row of the database ([`LogLayout`]).
 //!
 //! Bytes behind the last whole frame are an unfinished write, unless a later frame or the database says that they were
 //! synced: then the file is corrupt. `docs/storage-format.md` has the format.
@@ -24,16 +24,15 @@ use redb::StorageBackend;
 use slimfaas_model::codec::{self, Reader, Writer};
 
 pub(super) use self::frame::LogFrame;
-use self::frame::{ALIGNMENT, FrameHeader, HEAD_BYTES, LogRecord, place, records};
-use super::database::failed;
+use self::frame::{ALIGNMENT, FrameHeader, HEAD_BYTES, LogRecord, frame_marker, records};
 use super::types::{Entropy, LogEntry, LogId};
 use super::wire;
 use crate::state::tables::{Result, TableError};
 
-/// The database is synced whenever slots are added, so a start applies about this much of the log again.
+/// Size of a slot. The database is synced whenever slots are added, so a restart replays about this much of the log.
 pub(super) const SLOT_BYTES: u64 = 1 << 20;
 
-const CHANGED: &str = "does not have its checksum: the disk changed it";
+const CHECKSUM_MISMATCH: &str = "has a checksum mismatch: the data on disk is corrupt";
 
 pub(super) struct LogFile {
     disk: Box<dyn StorageBackend>,
@@ -42,7 +41,7 @@ pub(super) struct LogFile {
     inner: Mutex<LogFileState>,
 }
 
-/// Where the log is in its file, as the database stores it.
+/// Mapping of the log onto its file, as the database stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LogLayout {
     seed: u64,
@@ -50,7 +49,7 @@ pub(super) struct LogLayout {
     start: u64,
     /// Everything before this position was synced.
     end: u64,
-    /// The slots' places in the file, beginning with the slot of `start`.
+    /// Physical slot numbers in the file, beginning with the slot of `start`.
     slots: Vec<u64>,
 }
 
@@ -62,7 +61,7 @@ struct LogFileState {
     synced: u64,
     /// Position in the log of the first of `slots`, in slots.
     first: u64,
-    /// Their places in the file.
+    /// Physical slot numbers in the file, in log order.
     slots: VecDeque<u64>,
     free: Vec<u64>,
     /// Slots in the file.
@@ -112,8 +111,8 @@ impl LogFile {
         purged: Option<u64>,
     ) -> Result<(Arc<Self>, Option<LogId>)> {
         let kept = kept.unwrap_or_else(|| LogLayout { seed: Entropy.next_u64(), start: 0, end: 0, slots: Vec::new() });
-        let size = disk.len().map_err(failed)? / SLOT_BYTES;
-        let free = (0..size).filter(|place| !kept.slots.contains(place)).collect();
+        let size = disk.len().map_err(TableError::database)? / SLOT_BYTES;
+        let free = (0..size).filter(|physical| !kept.slots.contains(physical)).collect();
         let inner = LogFileState {
             start: kept.start,
             end: kept.start,
@@ -121,7 +120,7 @@ impl LogFile {
             first: kept.start / SLOT_BYTES,
             slots: kept.slots.iter().copied().collect(),
             free,
-            size: size.max(kept.slots.iter().map(|place| place + 1).max().unwrap_or(0)),
+            size: size.max(kept.slots.iter().map(|physical| physical + 1).max().unwrap_or(0)),
             frames: VecDeque::new(),
             last: None,
             pins: BTreeMap::new(),
@@ -145,21 +144,21 @@ impl LogFile {
         (frames.collect(), inner.end - inner.start)
     }
 
-    /// How many bytes can be written before [`LogFile::grow`] is needed.
+    /// Returns the bytes that can be written before [`LogFile::grow`] is needed.
     pub(super) fn room(&self) -> u64 {
         let inner = self.inner.lock();
         (inner.first + inner.slots.len() as u64) * SLOT_BYTES - inner.end
     }
 
-    /// Adds slots until there is `room`. They can be used once the database has their places.
+    /// Adds slots until `room` bytes are free. They can be used once the database has the new layout.
     pub(super) fn grow(&self, room: u64) -> Result<()> {
         while self.room() < room {
             let free = self.inner.lock().free.pop();
-            let place = match free {
-                Some(place) => place,
+            let physical = match free {
+                Some(physical) => physical,
                 None => self.add_slot()?,
             };
-            self.inner.lock().slots.push_back(place);
+            self.inner.lock().slots.push_back(physical);
         }
         Ok(())
     }
@@ -167,14 +166,14 @@ impl LogFile {
     /// Writes zeros, so that later syncs need not update the file's length and block map.
     fn add_slot(&self) -> Result<u64> {
         const ZEROS: &[u8] = &[0; 64 << 10];
-        let place = self.inner.lock().size;
-        let begin = place * SLOT_BYTES;
-        self.disk.set_len(begin + SLOT_BYTES).map_err(failed)?;
+        let physical = self.inner.lock().size;
+        let begin = physical * SLOT_BYTES;
+        self.disk.set_len(begin + SLOT_BYTES).map_err(TableError::database)?;
         for at in (begin..begin + SLOT_BYTES).step_by(ZEROS.len()) {
-            self.disk.write(at, ZEROS).map_err(failed)?;
+            self.disk.write(at, ZEROS).map_err(TableError::database)?;
         }
-        self.inner.lock().size = place + 1;
-        Ok(place)
+        self.inner.lock().size = physical + 1;
+        Ok(physical)
     }
 
     /// Appends the frame and clears it. There must be room.
@@ -187,7 +186,7 @@ impl LogFile {
             (inner.end, inner.synced)
         };
         let bytes = frame.sealed(self.seed, at, synced);
-        self.write_at(at, bytes).map_err(failed)?;
+        self.write_at(at, bytes).map_err(TableError::database)?;
         let end = at + bytes.len() as u64;
         let mut inner = self.inner.lock();
         inner.end = end;
@@ -200,7 +199,7 @@ impl LogFile {
     }
 
     pub(super) fn sync(&self) -> Result<()> {
-        self.disk.sync_data().map_err(failed)?;
+        self.disk.sync_data().map_err(TableError::database)?;
         let mut inner = self.inner.lock();
         inner.synced = inner.end;
         Ok(())
@@ -223,13 +222,13 @@ impl LogFile {
         inner.start = holder.map_or(inner.start, |(_, at)| at);
     }
 
-    /// After the layout was stored: frees the slots before the log's start that no reader needs.
+    /// Frees the slots before the log's start that no reader needs. The layout must have been stored.
     pub(super) fn release(&self) {
         let mut inner = self.inner.lock();
         let below = inner.pins.keys().next().copied().unwrap_or(u64::MAX).min(inner.start / SLOT_BYTES);
         while inner.first < below {
-            let Some(place) = inner.slots.pop_front() else { break };
-            inner.free.push(place);
+            let Some(physical) = inner.slots.pop_front() else { break };
+            inner.free.push(physical);
             inner.first += 1;
         }
         let begin = inner.first * SLOT_BYTES;
@@ -249,19 +248,19 @@ impl LogFile {
         parts.into_iter().try_for_each(|(offset, range)| self.disk.write(offset, &bytes[range]))
     }
 
-    /// False: these bytes are not in the file.
+    /// Reads bytes at a log position. Returns false if they are not in the file.
     fn read_at(&self, at: u64, out: &mut [u8]) -> Result<bool> {
         let Some(parts) = self.parts(at, out.len()) else { return Ok(false) };
         for (offset, range) in parts {
             match self.disk.read(offset, &mut out[range]) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
-                read => read.map_err(failed)?,
+                read => read.map_err(TableError::database)?,
             }
         }
         Ok(true)
     }
 
-    /// The places in the file of these bytes of the log, split by slot.
+    /// Maps a range of the log to file offsets, split by slot.
     fn parts(&self, at: u64, length: usize) -> Option<Vec<(u64, Range<usize>)>> {
         let inner = self.inner.lock();
         let mut parts = Vec::with_capacity(2);
@@ -269,10 +268,10 @@ impl LogFile {
         while done < length {
             let from = at + done as u64;
             let slot = (from / SLOT_BYTES).checked_sub(inner.first)?;
-            let place = inner.slots.get(usize::try_from(slot).ok()?)?;
+            let physical = inner.slots.get(usize::try_from(slot).ok()?)?;
             let within = from % SLOT_BYTES;
             let here = usize::try_from(SLOT_BYTES - within).unwrap_or(usize::MAX).min(length - done);
-            parts.push((place * SLOT_BYTES + within, done..done + here));
+            parts.push((physical * SLOT_BYTES + within, done..done + here));
             done += here;
         }
         Some(parts)
@@ -296,7 +295,7 @@ impl LogFile {
     }
 }
 
-/// What follows the last whole frame.
+/// Content of the file after the last complete frame.
 enum LogTail {
     Nothing,
     /// The rest of a write that was not synced.
@@ -322,12 +321,12 @@ impl LogFile {
             inner.end = at;
         }
         if at < synced {
-            return Err(self.corrupt(purged, CHANGED));
+            return Err(self.corrupt(purged, CHECKSUM_MISMATCH));
         }
         match self.behind(at)? {
             LogTail::Nothing => {}
             LogTail::Unfinished => self.wipe(at)?,
-            LogTail::Synced => return Err(self.corrupt(purged, CHANGED)),
+            LogTail::Synced => return Err(self.corrupt(purged, CHECKSUM_MISMATCH)),
         }
         // A killed process may have written without a sync.
         self.sync()?;
@@ -360,7 +359,7 @@ impl LogFile {
             }
             for (number, bytes) in chunk.chunks(ALIGNMENT as usize).enumerate() {
                 let here = at + number as u64 * ALIGNMENT;
-                if *bytes != place(self.seed, here) {
+                if *bytes != frame_marker(self.seed, here) {
                     continue;
                 }
                 found = LogTail::Unfinished;
@@ -373,13 +372,13 @@ impl LogFile {
         Ok(found)
     }
 
-    /// Otherwise the rest of an unfinished write could look like the continuation of a later one.
+    /// Zeroes the rest of an unfinished write, which could otherwise look like the continuation of a later one.
     fn wipe(&self, end: u64) -> Result<()> {
         let zeros = vec![0; 64 << 10];
         let until = end + self.room();
         for at in (end..until).step_by(zeros.len()) {
             let length = usize::try_from(until - at).unwrap_or(usize::MAX).min(zeros.len());
-            self.write_at(at, &zeros[..length]).map_err(failed)?;
+            self.write_at(at, &zeros[..length]).map_err(TableError::database)?;
         }
         Ok(())
     }
@@ -442,7 +441,7 @@ impl LogPin {
         Ok((entries, false))
     }
 
-    /// The content of an entry. `None`: it is not in the log, or has none.
+    /// The content of an entry. Returns `None` if it is not in the log, or has none.
     pub(super) fn content(&self, index: u64) -> Result<Option<Bytes>> {
         let (mut found, _) = self.entries(index, index.saturating_add(1), usize::MAX)?;
         Ok(found.pop().and_then(|entry| match entry.payload {
@@ -453,7 +452,7 @@ impl LogPin {
 
     /// The entries of a frame that the frame itself does not remove again.
     fn frame(&self, at: u64, index: u64) -> Result<Vec<LogEntry>> {
-        let (_, body) = self.file.frame_at(at)?.ok_or(TableError::CorruptLog { index, problem: CHANGED })?;
+        let (_, body) = self.file.frame_at(at)?.ok_or(TableError::CorruptLog { index, problem: CHECKSUM_MISMATCH })?;
         let mut entries: Vec<LogEntry> = Vec::new();
         for record in records(body).map_err(TableError::undecodable_entry(index))? {
             let (from, entry) = match record {

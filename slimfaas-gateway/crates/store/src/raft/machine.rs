@@ -1,7 +1,6 @@
 //! The state machine for openraft. A snapshot is a read transaction of the database, not a copy: building one is free,
 //! and it is streamed from the disk when a peer needs it.
 
-use std::fmt;
 use std::sync::Arc;
 
 use openraft::storage::RaftStateMachine;
@@ -10,12 +9,12 @@ use redb::Database;
 
 use super::database::{StateImage, row};
 use super::logfile::LogFile;
-use super::serve::ReceivedSnapshot;
 use super::shared::StoreShared;
+use super::snapshot::{ChunkReader, SnapshotImage};
 use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, StorageError, StoredMembership, Types};
 use super::wire;
 use super::writer::{Job, WriterHandle};
-use crate::state::snapshot::{Position, chunk_at, rows_of};
+use crate::state::snapshot::{SnapshotPosition, chunk_at, rows_of};
 use crate::state::tables::{self, TableError};
 
 #[derive(Clone)]
@@ -24,22 +23,6 @@ pub(super) struct StateMachine {
     file: Arc<LogFile>,
     disk: Arc<WriterHandle>,
     shared: Arc<StoreShared>,
-}
-
-pub(crate) enum SnapshotImage {
-    /// The state of this database, in one transaction.
-    Stored(Box<StateImage>),
-    /// In the tables that [`Job::Receive`] fills.
-    Received(ReceivedSnapshot),
-}
-
-impl fmt::Debug for SnapshotImage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Stored(_) => "stored",
-            Self::Received(_) => "received",
-        })
-    }
 }
 
 impl StateMachine {
@@ -54,7 +37,7 @@ impl StateMachine {
 
     /// The state with all applied entries.
     async fn image(&self) -> Result<Snapshot<Types>, StorageError> {
-        let shown = self.disk.show(&self.shared).await;
+        let shown = self.disk.make_readable(&self.shared).await;
         shown.map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
         image(&self.database, &self.file).map_err(|error| {
             self.shared.fail(&error);
@@ -63,12 +46,12 @@ impl StateMachine {
     }
 
     /// Copies the state of another database.
-    async fn copy(&self, image: &StateImage) -> Result<(), StorageError> {
+    async fn copy(&self, read_chunk: &ChunkReader) -> Result<(), StorageError> {
         let read = |error: TableError| StorageIOError::read_snapshot(None, AnyError::new(&error));
-        let (mut next, mut fresh) = (Some(Position::start()), true);
+        let (mut next, mut fresh) = (Some(SnapshotPosition::start()), true);
         while let Some(position) = next {
             let chunk;
-            (chunk, next) = chunk_at(image, &position).map_err(read)?;
+            (chunk, next) = read_chunk(&position).map_err(read)?;
             let rows = rows_of(chunk).map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
             let received = self.disk.ask(|done| Job::Receive { rows, fresh, done }).await;
             received.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
@@ -91,7 +74,8 @@ fn image(database: &Database, file: &Arc<LogFile>) -> tables::Result<Snapshot<Ty
         format!("{}-{:x}-{}", last.leader_id.term, last.leader_id.node_id, last.index)
     });
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
-    Ok(Snapshot { meta, snapshot: Box::new(SnapshotImage::Stored(Box::new(state))) })
+    let read_chunk: ChunkReader = Box::new(move |position| chunk_at(&state, position));
+    Ok(Snapshot { meta, snapshot: Box::new(SnapshotImage::Stored(read_chunk)) })
 }
 
 impl RaftSnapshotBuilder<Types> for StateMachine {
@@ -134,8 +118,8 @@ impl RaftStateMachine<Types> for StateMachine {
         // Released once the rows are installed.
         let _received = match *snapshot {
             SnapshotImage::Received(received) => Some(received),
-            SnapshotImage::Stored(image) => {
-                self.copy(&image).await?;
+            SnapshotImage::Stored(read_chunk) => {
+                self.copy(&read_chunk).await?;
                 None
             }
         };

@@ -1,6 +1,5 @@
-//! Who belongs to the cluster. The leader makes the membership follow the desired nodes ([`DesiredNodes`]): new nodes
-//! are learners until they have the log, then voters; those that a scale-down removed, or that returned with another
-//! disk, are removed.
+//! Raft membership. The leader reconciles it with the desired nodes ([`DesiredNodes`]): new nodes are learners until
+//! they have the log, then voters; those that a scale-down removed, or that returned with another disk, are removed.
 //!
 //! A node that stops or is silent, for however long, remains a voter (for an even number of voters see
 //! `StoreNode::leave`). Otherwise an orderly stop of all nodes would shrink the voters to the last one, and the loss of
@@ -22,18 +21,18 @@ use tokio::sync::Notify;
 
 use super::links::{PeerLinks, UNSET, kind};
 use super::proposer::StoreContext;
-use super::serve::{Hello, read_hello};
 use super::types::{RaftMember, Types};
+use super::wire::{Hello, read_hello};
 
-/// The leader compares at this interval even if no change was reported.
+/// Interval at which the leader reconciles even if no change was reported.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A learner may vote once it lacks at most this many entries.
-const LEVEL_ENTRIES: u64 = 200;
+const LEARNER_LAG_MAX: u64 = 200;
 
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A change of the membership commits two entries.
+/// Timeout of a membership change, which commits two entries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that asked to be removed may be added again after this time.
@@ -60,7 +59,7 @@ impl Departures {
     }
 }
 
-/// What the leader knows of the members and peers.
+/// The leader's view of the members and peers.
 #[derive(Debug, Default)]
 struct MembershipView {
     /// The leader.
@@ -72,7 +71,7 @@ struct MembershipView {
     /// All members by name, voters or not.
     members: BTreeMap<u64, String>,
     /// Members that have almost all of the log.
-    level: BTreeSet<u64>,
+    caught_up: BTreeSet<u64>,
     /// Peers that answer, with their ids; without this node.
     present: BTreeMap<String, u64>,
     /// Peers that are listed, whether or not they answer.
@@ -91,16 +90,16 @@ impl MembershipView {
         node == self.me || self.present.values().any(|present| *present == node)
     }
 
-    /// Whether these voters could commit by themselves at once.
+    /// Returns whether these voters could commit by themselves at once.
     fn is_working_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        let is_up = |node: &&u64| self.is_present(**node) && (**node == self.me || self.level.contains(node));
+        let is_up = |node: &&u64| self.is_present(**node) && (**node == self.me || self.caught_up.contains(node));
         voters.iter().filter(is_up).count() * 2 > voters.len()
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum MembershipChange {
-    Learn {
+    AddLearner {
         node: u64,
         name: String,
     },
@@ -120,14 +119,14 @@ fn plan(now: &MembershipView) -> Option<MembershipChange> {
     }
     let newcomer = now.present.iter().find(|(_, node)| !now.members.contains_key(node) && !now.leaving.contains(node));
     if let Some((name, node)) = newcomer {
-        return Some(MembershipChange::Learn { node: *node, name: name.clone() });
+        return Some(MembershipChange::AddLearner { node: *node, name: name.clone() });
     }
     // Another node has the name now: the former disk is lost.
     let is_replaced = |node: &u64| {
         let successor = now.members.get(node).and_then(|name| now.present.get(name));
         successor.is_some_and(|present| present != node)
     };
-    let may_vote = |node: &u64| now.level.contains(node) && !now.leaves(*node);
+    let may_vote = |node: &u64| now.caught_up.contains(node) && !now.leaves(*node);
     let ready: BTreeSet<u64> = now.present.values().copied().filter(may_vote).collect();
     let mut wanted: BTreeSet<u64> = now.voters.iter().copied().filter(|node| !is_replaced(node)).collect();
     let lost = now.voters.len() - wanted.len();
@@ -213,14 +212,14 @@ async fn observe(
     };
     let last = metrics.last_log_index.unwrap_or(0);
     let replication = metrics.replication.iter().flatten();
-    let level = replication
-        .filter(|(_, matching)| matching.is_some_and(|matching| matching.index + LEVEL_ENTRIES >= last))
+    let caught_up = replication
+        .filter(|(_, matching)| matching.is_some_and(|matching| matching.index + LEARNER_LAG_MAX >= last))
         .map(|(node, _)| *node);
     MembershipView {
         me: links.node,
         voters: membership.voter_ids().collect(),
         begun,
-        level: level.collect(),
+        caught_up: caught_up.collect(),
         surplus,
         members,
         present,
@@ -245,7 +244,7 @@ pub(super) async fn hello(links: &PeerLinks, peer: &Peer, has_log: bool) -> Opti
 
 async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), String> {
     let applied = match change {
-        MembershipChange::Learn { node, name } => raft.add_learner(node, RaftMember { name }, false).await,
+        MembershipChange::AddLearner { node, name } => raft.add_learner(node, RaftMember { name }, false).await,
         MembershipChange::Vote(voters) => raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await,
         MembershipChange::Forget(node) => {
             raft.change_membership(ChangeMembers::RemoveNodes([node].into()), false).await
@@ -266,7 +265,7 @@ mod tests {
             me: 1,
             voters: members.chars().filter(char::is_ascii_uppercase).map(number).collect(),
             members: members.chars().map(|char| (number(char), name(char))).collect(),
-            level: members.chars().map(number).collect(),
+            caught_up: members.chars().map(number).collect(),
             present: present.iter().map(|(name, node)| ((*name).to_owned(), *node)).collect(),
             listed: present.iter().map(|(name, _)| (*name).to_owned()).collect(),
             ..MembershipView::default()
@@ -286,8 +285,8 @@ mod tests {
     fn grows_from_one_to_three_voters_in_one_step() {
         let peers = [("b", 2), ("c", 3)];
         check(&view("A", &[]), None);
-        check(&view("A", &peers), Some(MembershipChange::Learn { node: 2, name: "b".to_owned() }));
-        check(&view("Ab", &peers), Some(MembershipChange::Learn { node: 3, name: "c".to_owned() }));
+        check(&view("A", &peers), Some(MembershipChange::AddLearner { node: 2, name: "b".to_owned() }));
+        check(&view("Ab", &peers), Some(MembershipChange::AddLearner { node: 3, name: "c".to_owned() }));
         check(&view("Abc", &peers), vote(&[1, 2, 3]));
         check(&view("ABC", &peers), None);
     }
@@ -295,7 +294,7 @@ mod tests {
     #[test]
     fn a_learner_votes_once_it_has_the_log() {
         let mut behind = view("Abc", &[("b", 2), ("c", 3)]);
-        behind.level.remove(&3);
+        behind.caught_up.remove(&3);
         check(&behind, None);
     }
 
@@ -308,10 +307,10 @@ mod tests {
     fn replaces_a_node_that_lost_its_disk() {
         let peers = [("b", 9), ("c", 3)];
         let mut now = view("ABC", &peers);
-        check(&now, Some(MembershipChange::Learn { node: 9, name: "b".to_owned() }));
+        check(&now, Some(MembershipChange::AddLearner { node: 9, name: "b".to_owned() }));
         now.members.insert(9, "b".to_owned());
         check(&now, None);
-        now.level.insert(9);
+        now.caught_up.insert(9);
         check(&now, vote(&[1, 3, 9]));
         now.voters = [1, 3, 9].into();
         check(&now, Some(MembershipChange::Forget(2)));
@@ -353,22 +352,22 @@ mod tests {
 
     #[test]
     fn keeps_voters_that_the_remaining_ones_need() {
-        // Of the two remaining ones, one is away.
+        // One of the two remaining nodes is unreachable.
         let mut now = view("ABC", &[("c", 3)]);
         now.surplus = [3].into();
         check(&now, None);
         now.present.insert("b".to_owned(), 2);
-        now.level.remove(&2);
+        now.caught_up.remove(&2);
         check(&now, None);
-        now.level.insert(2);
+        now.caught_up.insert(2);
         check(&now, vote(&[1, 2]));
         // The only remaining one has lost its disk, and has to catch up first.
         let mut now = view("ABC", &[("b", 2), ("c", 9)]);
         now.surplus = [1, 2].into();
-        check(&now, Some(MembershipChange::Learn { node: 9, name: "c".to_owned() }));
+        check(&now, Some(MembershipChange::AddLearner { node: 9, name: "c".to_owned() }));
         now.members.insert(9, "c".to_owned());
         check(&now, None);
-        now.level.insert(9);
+        now.caught_up.insert(9);
         check(&now, vote(&[1, 2, 9]));
         now.voters = [1, 2, 9].into();
         check(&now, vote(&[9]));
@@ -384,11 +383,11 @@ mod tests {
     }
 
     #[test]
-    fn one_that_left_is_not_taken_in_at_once() {
+    fn delays_readding_a_departed_node() {
         let mut now = view("AB", &[("b", 2), ("c", 3)]);
         now.leaving = [3].into();
         check(&now, None);
         now.leaving = BTreeSet::new();
-        check(&now, Some(MembershipChange::Learn { node: 3, name: "c".to_owned() }));
+        check(&now, Some(MembershipChange::AddLearner { node: 3, name: "c".to_owned() }));
     }
 }

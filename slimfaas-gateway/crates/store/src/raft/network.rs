@@ -11,11 +11,11 @@ use openraft::{AnyError, OptionalSend, Snapshot, StorageIOError};
 use slimfaas_model::codec::{Reader, Writer};
 
 use super::links::{PeerLinks, RaftCallError, kind};
-use super::machine::SnapshotImage;
 use super::shared::StoreShared;
+use super::snapshot::SnapshotImage;
 use super::types::{LogId, RaftMember, Types, Vote};
 use super::wire;
-use crate::state::snapshot::{Position, chunk_at};
+use crate::state::snapshot::SnapshotPosition;
 use crate::state::tables::TableError;
 
 /// A call without entries reports only the commit index. It waits this long for this node's disk, so that followers
@@ -27,7 +27,7 @@ const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For the last chunk of a snapshot, with which the peer installs it.
+/// Timeout of the last chunk of a snapshot, which includes its installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
@@ -138,15 +138,14 @@ impl PeerConnection {
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
         let unreadable =
             |error: AnyError| StreamingError::StorageError(StorageIOError::read_snapshot(None, error).into());
-        let SnapshotImage::Stored(image) = &*snapshot.snapshot else {
+        let SnapshotImage::Stored(read_chunk) = &*snapshot.snapshot else {
             return Err(unreadable(AnyError::error("a received snapshot cannot be sent before it is installed")));
         };
         // After any other error openraft would start again immediately, for as long as the peer is away.
         let failed = |error: RaftCallError| StreamingError::Unreachable(Unreachable::new(&error));
-        let (mut position, mut number) = (Position::start(), 0);
+        let (mut position, mut number) = (SnapshotPosition::start(), 0);
         loop {
-            let (rows, next) =
-                chunk_at(&**image, &position).map_err(|error: TableError| unreadable(AnyError::new(&error)))?;
+            let (rows, next) = read_chunk(&position).map_err(|error: TableError| unreadable(AnyError::new(&error)))?;
             let mut writer = Writer::with_capacity(rows.len() + 512);
             wire::write_vote(&mut writer, &vote);
             wire::write_snapshot_meta(&mut writer, &snapshot.meta);
@@ -177,7 +176,7 @@ mod tests {
     use tokio::sync::{mpsc, watch};
 
     use super::*;
-    use crate::state::queue::element::PeerRun;
+    use crate::state::queue::request::PeerRun;
     use crate::transport::{Calling, Lane, Transport, TransportError};
 
     #[derive(Default)]

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use rand::RngCore;
 use redb::{Database, ReadableDatabase};
@@ -12,24 +11,24 @@ use tokio::task::JoinSet;
 
 use super::corruption::StoreFiles;
 use super::database::{
-    self, LogContents, RAFT, StateImage, StateTables, failed, put_raft, raft_row, read_raft_row, required_number, row,
+    self, LogContents, RAFT, StateImage, StateTables, put_raft, raft_row, read_raft_row, required_number, row,
 };
 use super::log::{RaftLog, SavedLog};
 use super::logfile::{LogFile, SLOT_BYTES};
 use super::machine::{self, StateMachine};
 use super::shared::StoreShared;
 use super::types::Entropy;
-use super::writer::{StoreWriter, WriterHandle};
+use super::writer::{DiskLatency, StoreWriter, WriterHandle};
 use crate::Effect;
 use crate::state::ReplicatedState;
-use crate::state::queue::element::PeerRun;
 use crate::state::queue::plan::next_due_ms;
+use crate::state::queue::request::PeerRun;
 use crate::state::tables::{Result, TableError};
 
 /// Version of the format in `docs/storage-format.md`.
 const FORMAT: u8 = 2;
 
-/// At a start, at most this part of the kept log is applied again, but at least one slot.
+/// Divisor of the retained log that gives the most that a restart replays, but at least one slot.
 const REPLAYED_PART: u64 = 32;
 
 pub(super) struct OpenedStore {
@@ -39,7 +38,7 @@ pub(super) struct OpenedStore {
     pub(super) disk: Arc<WriterHandle>,
     pub(super) database: Arc<Database>,
     pub(super) file: Arc<LogFile>,
-    /// Ends when the last [`WriterHandle`] is dropped.
+    /// The writer thread, which ends when the last [`WriterHandle`] is dropped.
     pub(super) thread: Option<std::thread::JoinHandle<()>>,
     pub(super) task: JoinSet<()>,
     /// The node's id in the cluster, which it loses with its disk.
@@ -47,18 +46,16 @@ pub(super) struct OpenedStore {
     pub(super) cluster: Option<u64>,
 }
 
-/// Where the store writes to its files.
+/// Execution context in which the store writes its files.
 #[derive(Clone)]
 pub enum DiskWriter {
+    /// Writes on a dedicated thread, as in production.
     Thread,
-    /// In the caller's task, which it blocks.
+    /// Writes in the caller's task, and blocks it.
     Inline,
-    /// In a task that sleeps for the duration of each sync, for simulations.
-    Task(DiskPace),
+    /// Writes in a task that sleeps for the latency of each sync, for simulations.
+    Task(DiskLatency),
 }
-
-/// The duration of the next sync.
-pub type DiskPace = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 pub(super) fn open(
     files: StoreFiles,
@@ -71,7 +68,7 @@ pub(super) fn open(
     let StoreFiles { database, file, last } = files;
     let (node, cluster) = prepare(&database, &file, name)?;
     let saved = SavedLog::read(&database, last)?;
-    let generation = database::generation(&database.begin_read().map_err(failed)?)?;
+    let generation = database::generation(&database.begin_read().map_err(TableError::database)?)?;
     let image = StateImage::now(&database, &file)?;
     let state = ReplicatedState::load(&image)?;
     let me = PeerRun { node, incarnation: Entropy.next_u64() };
@@ -91,12 +88,12 @@ pub(super) fn open(
     let (mut thread, mut task) = (None, JoinSet::new());
     let disk = match writer {
         DiskWriter::Thread => {
-            let (disk, running) = WriterHandle::thread(disk_writer).map_err(failed)?;
+            let (disk, running) = WriterHandle::thread(disk_writer).map_err(TableError::database)?;
             thread = Some(running);
             disk
         }
         DiskWriter::Inline => WriterHandle::inline(disk_writer),
-        DiskWriter::Task(pace) => WriterHandle::task(disk_writer, pace, &mut task),
+        DiskWriter::Task(latency) => WriterHandle::task(disk_writer, latency, &mut task),
     };
     let disk = Arc::new(disk);
     let log = RaftLog::new(Arc::clone(&file), Arc::clone(&disk), Arc::clone(&shared), node, saved);
@@ -106,14 +103,14 @@ pub(super) fn open(
 
 /// Initializes a new file, rejects one of another version, and removes the rest of an interrupted snapshot.
 fn prepare(database: &Database, file: &Arc<LogFile>, name: &str) -> Result<(u64, Option<u64>)> {
-    let transaction = database.begin_write().map_err(failed)?;
+    let transaction = database.begin_write().map_err(TableError::database)?;
     let (node, cluster, generation) = {
-        let mut raft = transaction.open_table(RAFT).map_err(failed)?;
+        let mut raft = transaction.open_table(RAFT).map_err(TableError::database)?;
         match raft_row(&raft, row::FORMAT)? {
             Some(format) if format[..] == [FORMAT] => {}
             Some(_) => {
                 return Err(TableError::OtherVersion {
-                    place: "store.redb".to_owned(),
+                    location: "store.redb".to_owned(),
                     problem: "has an unknown format",
                 });
             }
@@ -129,12 +126,12 @@ fn prepare(database: &Database, file: &Arc<LogFile>, name: &str) -> Result<(u64,
     };
     database::remove_others(&transaction, generation)?;
     drop(StateTables::open(&transaction, generation, &LogContents::settled_below(0, Arc::clone(file)))?);
-    transaction.commit().map_err(failed)?;
+    transaction.commit().map_err(TableError::database)?;
     Ok((node, cluster))
 }
 
-/// The upper half identifies the name, for people. The random lower half makes each disk another node: a pod that lost
-/// its disk must not vote as the node that it was.
+/// Generates a node id. The upper half identifies the name, for operators. The random lower half makes each disk
+/// another node: a pod that lost its disk must not vote as the node that it was.
 fn new_node(name: &str) -> u64 {
     let half = u64::from(crc32fast::hash(name.as_bytes()));
     half << 32 | Entropy.next_u64() >> 32

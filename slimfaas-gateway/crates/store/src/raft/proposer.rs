@@ -1,4 +1,4 @@
-//! The way of a command into the log.
+//! The path of a command into the log.
 //!
 //! On every node, [`run`] gathers pending commands into a batch and sends it to the leader until its outcome is known.
 //! On the leader, [`run_sequencer`] gathers the batches of all nodes into one log entry.
@@ -22,28 +22,28 @@ use super::types::{EntryContent, Types};
 use crate::StoreError;
 use crate::state::entry::{Batch, BatchReply, encode_entry};
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::PeerRun;
+use crate::state::queue::request::PeerRun;
 
-/// Commands that wait for a batch.
+/// Maximum number of commands that wait for a batch.
 pub(super) const PROPOSALS_MAX: usize = 8192;
 
-/// Batches that the leader has not answered yet.
+/// Maximum number of batches that the leader has not answered yet.
 const BATCHES_IN_FLIGHT: usize = 2;
 
 const BATCH_COMMANDS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// After this time the leader may be another node.
+/// Timeout of one attempt, after which the leader may be another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Between two attempts while the leader stays the same.
+/// Delay between two attempts while the leader stays the same.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Log entries that were given to Raft and are not applied yet. With one, everything that arrives while the disks work
 /// joins the next entry. With two, entries were half as large, which cost more than the idle time between them.
 const ENTRIES_IN_FLIGHT: usize = 1;
 
-/// An entry ends after the batch that exceeds this.
+/// Target size of an entry, which ends after the batch that exceeds it.
 const ENTRY_BYTES: usize = 1 << 20;
 
 /// Batches that wait on the leader, from all nodes; each has about 1 MiB at most.
@@ -56,7 +56,7 @@ pub(super) struct Proposal {
     pub(super) done: oneshot::Sender<Result<Reply, StoreError>>,
 }
 
-/// Whether a command was sent, or abandoned by its proposer before that.
+/// Records whether a command was sent, or abandoned by its proposer before that.
 #[derive(Default)]
 pub(super) struct ProposalState(AtomicU8);
 
@@ -64,18 +64,18 @@ impl ProposalState {
     const SENT: u8 = 1;
     const ABANDONED: u8 = 2;
 
-    /// False: it was abandoned, and must not be sent.
+    /// Marks the command as sent. Returns false if it was abandoned, and must not be sent.
     fn send(&self) -> bool {
         self.0.compare_exchange(0, Self::SENT, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// False: it was sent, and may be applied.
+    /// Marks the command as abandoned. Returns false if it was sent, and may be applied.
     pub(super) fn abandon(&self) -> bool {
         self.0.compare_exchange(0, Self::ABANDONED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }
 
-/// What the store's workers share.
+/// State shared by the store's workers.
 #[derive(Clone)]
 pub(super) struct StoreContext {
     pub(super) raft: Raft<Types>,
@@ -94,7 +94,7 @@ enum ProposeAttempt {
 }
 
 impl StoreContext {
-    /// Whether this node leads, as far as it knows.
+    /// Returns whether this node leads, as far as it knows.
     pub(super) fn leads(&self) -> bool {
         self.raft.metrics().borrow().current_leader == Some(self.links.node)
     }
@@ -117,7 +117,7 @@ impl StoreContext {
         members.voter_ids().map(|id| (id, name(id))).collect()
     }
 
-    /// Has a batch applied, or reports what is known of it at the deadline.
+    /// Retries a batch until it is applied, or reports what is known of it at the deadline.
     async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
         let mut was_sent = false;
         loop {
@@ -161,13 +161,13 @@ impl StoreContext {
         }
     }
 
-    /// On the leader: queues a batch for the log. `None`: too many are queued.
+    /// Queues a batch for the leader's log. Returns `None` if the queue is full.
     pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<BatchReply>> {
         let (done, reply) = oneshot::channel();
         self.sequencer.try_send(Submission { batch, done }).is_ok().then_some(reply)
     }
 
-    /// Waits for another leader, or a little while.
+    /// Waits for a change of leader, at most [`RETRY_INTERVAL`].
     async fn pause(&self, deadline: Instant) {
         let mut metrics = self.raft.server_metrics();
         let before = metrics.borrow_and_update().current_leader;
@@ -176,7 +176,7 @@ impl StoreContext {
         let _same = tokio::time::timeout_at(until, changed).await.is_err();
     }
 
-    /// Has a command applied that may be applied twice: for the node's own needs.
+    /// Proposes an internal command without deduplication, so it may be applied twice.
     pub(super) async fn command(&self, command: Command, timeout: Duration) -> Result<Reply, StoreError> {
         let from = *self.shared.me.borrow();
         let batch = Batch { from, number: 0, settled: 0, commands: vec![command] }.encode();
@@ -302,7 +302,7 @@ async fn send(context: &StoreContext, batch: Batch, waiters: Vec<Waiter>) {
 /// A batch for the leader's log.
 pub(super) struct Submission {
     batch: Bytes,
-    /// Dropped if the outcome is unknown.
+    /// Reply channel, which is dropped if the outcome is unknown.
     done: oneshot::Sender<BatchReply>,
 }
 
@@ -361,7 +361,7 @@ fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission
     submissions
 }
 
-/// Resolves when this node's present leadership is over, even if it leads again.
+/// Resolves when this node's current leadership is over, even if it leads again.
 fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
     let mut metrics = raft.server_metrics();
     let term = metrics.borrow().vote.leader_id.term;

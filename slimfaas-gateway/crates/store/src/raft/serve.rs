@@ -7,13 +7,13 @@ use bytes::Bytes;
 use openraft::Snapshot;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
 use slimfaas_runtime::clock;
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::Mutex;
 
 use super::database::row;
 use super::links::{CallHeader, CallRefusal, UNSET, kind, refused, served};
-use super::machine::SnapshotImage;
 use super::members::Departures;
 use super::proposer::StoreContext;
+use super::snapshot::{IncomingSnapshot, SnapshotImage};
 use super::types::Vote;
 use super::wire;
 use super::writer::{Job, WriterHandle};
@@ -24,27 +24,8 @@ pub(super) struct StoreServer {
     context: StoreContext,
     pub(super) disk: Arc<WriterHandle>,
     pub(super) departures: Departures,
-    /// The snapshot that is arriving, one chunk at a time. Locked until it is installed ([`ReceivedSnapshot`]).
+    /// The snapshot that is arriving, one chunk at a time. Locked until it is installed (`ReceivedSnapshot`).
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
-}
-
-pub(crate) struct IncomingSnapshot {
-    from: u64,
-    id: String,
-    next: u64,
-}
-
-/// The received rows. While this exists no other snapshot can replace them, even if the call that brought the last ones
-/// is cancelled.
-pub(crate) type ReceivedSnapshot = OwnedMutexGuard<Option<IncomingSnapshot>>;
-
-/// What a peer reports of itself.
-pub(super) struct Hello {
-    pub(super) node: u64,
-    pub(super) name: String,
-    pub(super) cluster: u64,
-    /// It has a log, or is about to bootstrap one.
-    pub(super) is_initialized: bool,
 }
 
 impl StoreServer {
@@ -133,8 +114,8 @@ impl StoreServer {
     }
 
     async fn propose(&self, batch: Bytes) -> Result<Bytes, DecodeError> {
-        // A command of a later version would be committed, and then stop each node that cannot apply it. This node's own
-        // batches need no check.
+        // A command of a later version would be committed, and then stop each node that cannot apply it. This node's
+        // own batches need no check.
         Batch::from_row(batch.clone())?;
         let submitted = if self.context.leads() { self.context.submit(batch) } else { None };
         Ok(match submitted {
@@ -194,9 +175,4 @@ fn answer(write: impl FnOnce(&mut Writer)) -> Bytes {
 
 fn answer_vote(vote: &Vote) -> Bytes {
     answer(|writer| wire::write_vote(writer, vote))
-}
-
-pub(super) fn read_hello(answer: Bytes) -> Result<Hello, DecodeError> {
-    let mut reader = Reader::new(answer);
-    Ok(Hello { node: reader.fixed()?, name: reader.text()?, cluster: reader.fixed()?, is_initialized: reader.flag()? })
 }

@@ -1,4 +1,4 @@
-//! What the writer publishes: its progress, the queues' counters, and its failure.
+//! State that the writer publishes: its progress, the queues' counters, and its failure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -11,28 +11,28 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Tick};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::maintenance::LogRetention;
+use super::retention::LogRetention;
 use super::time::LogTime;
 use super::types::{LogId, StoredMembership, Vote};
 use super::with_sources;
-use crate::state::queue::element::PeerRun;
 use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
-use crate::{Effect, StoredElement};
+use crate::{Effect, RequestRecord};
 
-/// For people who look for a request that is done: about a megabyte.
+/// Number of succeeded requests that operators can still look up. They take about a megabyte.
 pub(super) const ENDED_KEPT: usize = 4096;
 
 pub(crate) struct StoreShared {
     /// The last log entry that was synced to this node's disk.
     pub(super) durable: watch::Sender<Option<LogId>>,
-    /// As last saved. A leader's vote is saved before its entries.
+    /// The last saved vote. A leader's vote is saved before its entries.
     pub(super) vote: Mutex<Option<Vote>>,
     /// Index of the last entry that local reads include.
     pub(super) visible: watch::Sender<Option<u64>>,
-    /// When the queue's next timer is due, by the log's time.
+    /// Due time of the queue's next timer, in milliseconds of log time.
     pub(super) next_due: watch::Sender<Option<u64>>,
-    /// Why the writer has failed. It reports no success after that.
+    /// Cause of the writer's failure. It reports no success after that.
     pub(super) failure: watch::Sender<Option<Arc<str>>>,
     /// The files were corrupt, and no peer has their content.
     pub(super) lost: watch::Sender<bool>,
@@ -42,13 +42,13 @@ pub(crate) struct StoreShared {
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
     pub(super) applied: Mutex<(Option<LogId>, StoredMembership)>,
     pub(super) queues: Mutex<QueueCounters>,
-    /// The last [`ENDED_KEPT`] elements whose requests have succeeded, oldest first.
-    pub(super) ended: Mutex<VecDeque<StoredElement>>,
+    /// The last [`ENDED_KEPT`] requests that have succeeded, oldest first.
+    pub(super) ended: Mutex<VecDeque<RequestRecord>>,
     pub(super) retention: Mutex<LogRetention>,
-    /// Notified when the log can be cut at a new place.
+    /// Signals a new point up to which the log can be purged.
     pub(super) log_step: Notify,
     pub(super) effects: mpsc::UnboundedSender<Effect>,
-    /// Start of the writer's present write, or [`Tick::NEVER`].
+    /// Start of the writer's current write, or [`Tick::NEVER`].
     writing_since: AtomicU64,
     /// File that records corruption for the next start.
     mark: Option<PathBuf>,
@@ -58,25 +58,29 @@ pub(crate) struct StoreShared {
     pub(super) is_time_settled: AtomicBool,
 }
 
-/// As of the last applied entry.
+/// Counters of all queues, as of the last applied entry.
 #[derive(Default)]
 pub(super) struct QueueCounters {
     pub(super) functions: BTreeMap<FunctionId, FunctionQueue>,
     pub(super) by_number: BTreeMap<u64, FunctionId>,
-    /// Functions whose queue has changed since `Store::take_changed_queues`; `None`: all may have.
+    /// Functions whose queue has changed since `Store::take_changed_queues`; `None` if all may have.
     pub(super) changed: Option<BTreeSet<FunctionId>>,
-    pub(super) elements: u64,
+    pub(super) requests: u64,
     pub(super) bytes: u64,
 }
 
 /// Totals since the start of the process.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
+    /// Syncs of the write-ahead log.
     pub syncs: AtomicU64,
+    /// Total duration of the syncs, in nanoseconds.
     pub sync_nanos: AtomicU64,
+    /// Duration of the slowest sync, in nanoseconds.
     pub sync_nanos_max: AtomicU64,
     /// Log entries written.
     pub entries: AtomicU64,
+    /// Approximate bytes of the log entries written.
     pub entry_bytes: AtomicU64,
     /// Batches of commands applied.
     pub batches: AtomicU64,
@@ -127,19 +131,19 @@ impl StoreShared {
         self.time.lock().stamp(clock::unix_millis(), clock::now())
     }
 
-    /// The log's time when the wall clock confirmed it last.
+    /// The log time when the wall clock confirmed it last.
     pub(super) fn agreed_ms(&self) -> u64 {
         self.time.lock().agreed_ms()
     }
 
-    /// By how much the wall clock is ahead of the log's time.
+    /// Returns the seconds by which the wall clock is ahead of the log time.
     pub(super) fn clock_offset_secs(&self) -> i64 {
         let (wall_ms, log_ms) = (clock::unix_millis(), self.time_ms());
         let secs = i64::try_from(wall_ms.abs_diff(log_ms) / 1000).unwrap_or(i64::MAX);
         if wall_ms < log_ms { -secs } else { secs }
     }
 
-    /// The state has reached this time.
+    /// Advances the log time to that of the applied state.
     pub(super) fn reached(&self, time_ms: u64) {
         self.time.lock().reached(time_ms, clock::now());
     }
@@ -162,7 +166,7 @@ impl StoreShared {
         self.writing_since.store(since.0, Ordering::Relaxed);
     }
 
-    /// How long the writer's present write has taken so far.
+    /// Returns the elapsed time of the current write.
     pub(super) fn writing_for(&self) -> Duration {
         match Tick(self.writing_since.load(Ordering::Relaxed)) {
             Tick::NEVER => Duration::ZERO,

@@ -25,11 +25,11 @@ use super::wire;
 use super::writer::Job;
 use crate::state::entry::{Batch, encode_entry};
 use crate::state::queue::command::{Command, Enqueue};
-use crate::state::queue::element::{PeerRun, Policy, RequestLocation};
-use crate::state::snapshot::{Position, chunk_at};
+use crate::state::queue::request::{LogPosition, PeerRun, Policy};
+use crate::state::snapshot::{SnapshotPosition, chunk_at};
 use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{StateTable, TableReader, Tables};
-use crate::test_util::cluster::{Cluster, Port, WAIT};
+use crate::test_util::cluster::{Port, StoreCluster, WAIT};
 use crate::{Effect, Store, StoreOptions};
 
 struct Fresh(DiskWriter);
@@ -75,7 +75,7 @@ async fn keeps_the_log_until_the_snapshot_is_installed() {
         function: function.clone(),
         policy: Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
         request: "the request".into(),
-        place: RequestLocation::default(),
+        position: LogPosition::default(),
         body_file: None,
     };
     let first = entry(1, me, vec![Command::PeerUp(me), Command::Enqueue(enqueue)]);
@@ -102,7 +102,7 @@ async fn keeps_the_log_until_the_snapshot_is_installed() {
 /// An entry that the leader commits and another node cannot apply would stop that node.
 #[tokio::test]
 async fn the_leader_rejects_commands_that_it_does_not_know() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = StoreCluster::of(&["a"]).await;
     let (store, at) = (cluster.store("a"), cluster.nodes["a"].at);
     let links = &store.node.context.links;
     let known = Batch { from: store.me(), number: 0, settled: 0, commands: vec![Command::Due] }.encode();
@@ -114,7 +114,7 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
     assert_eq!(*store.failure().borrow(), None);
 }
 
-/// Of a new node `a` whose `peers` do not run.
+/// Returns the options of a new node `a` whose `peers` are not running.
 fn options(dir: &tempfile::TempDir, peers: &[&str], have_run: bool) -> StoreOptions {
     let peer = |name: &&str| Peer { name: (*name).into(), address: NOWHERE, ready: false };
     let mut desired = DesiredNodes::named([]);
@@ -156,7 +156,7 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
     let chunk = |index: u64, number: u64, is_last: bool| {
         let mut rows = MemoryTables::default();
         rows.put(StateTable::Documents, format!("row {index}").as_bytes(), b"value").unwrap();
-        let (rows, _) = chunk_at(&rows, &Position::start()).unwrap();
+        let (rows, _) = chunk_at(&rows, &SnapshotPosition::start()).unwrap();
         let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, leader), index));
         let members = Membership::new(vec![[leader].into()], BTreeMap::from([(leader, RaftMember::default())]));
         let last_membership = StoredMembership::new(last_log_id, members);
@@ -233,7 +233,7 @@ pub(crate) fn make(backend: impl database::StorageBackend) {
     redb::Builder::new().create_with_backend(backend).unwrap().close().unwrap();
 }
 
-/// Whether no process or task has the file open.
+/// Returns whether no process or task has the file open.
 pub(crate) fn is_closed(file: &std::path::Path) -> bool {
     redb::Database::open(file).is_ok()
 }

@@ -16,7 +16,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = RaftMember,
         Entry = openraft::Entry<Types>,
-        SnapshotData = super::machine::SnapshotImage,
+        SnapshotData = super::snapshot::SnapshotImage,
 );
 
 pub(super) type LogId = openraft::LogId<u64>;
@@ -56,7 +56,7 @@ thread_local! {
 pub struct Entropy;
 
 impl Entropy {
-    /// For simulations, each of which runs on one thread.
+    /// Makes this thread's randomness deterministic, for simulations.
     pub fn seed(seed: u64) {
         SEEDED.with_borrow_mut(|seeded| *seeded = Some(StdRng::seed_from_u64(seed)));
     }

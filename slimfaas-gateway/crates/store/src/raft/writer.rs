@@ -1,10 +1,10 @@
-//! Writes to the disk. Jobs that arrive during a sync are done together: one sync of the write-ahead log serves all entries
-//! that were appended.
+//! Writes to the disk. Jobs that arrive during a sync are done together: one sync of the write-ahead log serves all
+//! entries that were appended.
 //!
 //! Applying needs no sync, as a restart applies the log's entries again. The database's transaction therefore stays
-//! open. It is committed now and then for readers, and synced when the write-ahead log needs more slots (`logfile.rs`) and
-//! for what is not in the log: votes, identities, a snapshot. The log is always synced first, so that the state on the
-//! disk is never ahead of it.
+//! open. It is committed now and then for readers, and synced when the write-ahead log needs more slots (`logfile.rs`)
+//! and for what is not in the log: votes, identities, a snapshot. The log is always synced first, so that the state on
+//! the disk is never ahead of it.
 //!
 //! Replies and effects of an applied entry are released only once this node has the entry durably, because the leader
 //! counts itself among the majority while it is still writing (`log.rs`).
@@ -23,39 +23,41 @@ use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::database::{self, LogContents, StateTables, failed, put_raft, row};
+use super::database::{self, LogContents, StateTables, put_raft, row};
 use super::logfile::LogFrame;
-use super::open::DiskPace;
 use super::shared::StoreShared;
 use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use super::wire;
 use crate::Effect;
-use crate::state::tables::{Result, Row, StateTable, TableReader};
+use crate::state::tables::{Result, Row, StateTable, TableError, TableReader};
 use crate::state::{ReplicatedState, settle_requests};
 
-/// Applied entries become readable after this time, or when a reader asks ([`WriterHandle::show`]). A commit costs as
-/// much as applying a few entries.
+/// Applied entries become readable after this time, or when a reader asks ([`WriterHandle::make_readable`]). A commit
+/// costs as much as applying a few entries.
 const READABLE_AFTER: Duration = Duration::from_millis(10);
 
 /// Jobs done together have about this many bytes at most, to bound their memory and the latency of the first.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// The most that an entry takes in the write-ahead log beyond [`wire::entry_size`], including its frame.
+/// Maximum bytes that an entry takes in the write-ahead log beyond [`wire::entry_size`], including its frame.
 const ENTRY_OVERHEAD: u64 = 64;
 
-/// More than a membership takes in the write-ahead log.
+/// Upper bound of the size of a membership entry in the write-ahead log.
 const MEMBERSHIP_BYTES: u64 = 64 << 10;
+
+/// Returns the simulated latency of the next sync.
+pub type DiskLatency = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 pub(super) struct StoreWriter {
     database: Arc<Database>,
     shared: Arc<StoreShared>,
     state: ReplicatedState,
-    /// Of the present state table.
+    /// Generation of the current state table.
     generation: u64,
     log: LogContents,
-    /// To be appended to the log next.
+    /// The next frame to append to the log.
     frame: LogFrame,
-    /// The least free room of the write-ahead log.
+    /// Minimum free bytes in the write-ahead log.
     ahead: u64,
     /// Uncommitted changes of the database.
     unfinished: Option<WriteTransaction>,
@@ -63,25 +65,25 @@ pub(super) struct StoreWriter {
     began: Instant,
     /// The last entry in `unfinished`.
     unreadable: Option<u64>,
-    /// Whether a snapshot has arrived partly, or is not installed yet.
+    /// True if a snapshot has arrived partly, or is not installed yet.
     is_receiving: bool,
     /// A purge that waits for the installation of that snapshot.
     purge_later: Option<(LogId, oneshot::Sender<()>)>,
-    /// Whether `unfinished` may stay open: a loop commits it in time.
+    /// True if `unfinished` may stay open: a loop commits it in time.
     waits: bool,
     has_failed: bool,
 }
 
-/// What is released once the log is synced.
+/// Replies and effects to release once the log is synced.
 #[derive(Default)]
-struct After {
+struct AfterSync {
     flushed: Vec<LogFlushed<Types>>,
     done: Vec<oneshot::Sender<()>>,
     applied: Vec<(oneshot::Sender<Vec<EntryReplies>>, Vec<EntryReplies>)>,
     effects: Vec<Effect>,
     durable: Option<Option<LogId>>,
-    /// Whether the database must be synced too.
-    keeps: bool,
+    /// True if the database must be synced too.
+    syncs_database: bool,
 }
 
 impl StoreWriter {
@@ -109,7 +111,7 @@ impl StoreWriter {
             waits: false,
             has_failed: false,
         };
-        writer.show_all_queues();
+        writer.publish_all_queues();
         writer
     }
 
@@ -127,8 +129,8 @@ impl StoreWriter {
         }
     }
 
-    /// Like `run`, with the runtime's clock.
-    async fn run_paced(mut self, mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>, pace: DiskPace) {
+    /// Runs the writer as a task, with simulated sync latency on the runtime's clock.
+    async fn run_with_latency(mut self, mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>, latency: DiskLatency) {
         self.waits = true;
         loop {
             let next = match &self.unfinished {
@@ -142,7 +144,7 @@ impl StoreWriter {
             };
             if jobs.iter().any(Job::needs_sync) {
                 self.shared.set_writing(true);
-                tokio::time::sleep(pace()).await;
+                tokio::time::sleep(latency()).await;
             }
             if !self.write(jobs) {
                 return;
@@ -150,7 +152,7 @@ impl StoreWriter {
         }
     }
 
-    /// Waits for a job. `None`: applied entries were committed instead.
+    /// Waits for a job. Returns `None` if applied entries were committed instead.
     fn next(&mut self, jobs: &mpsc::Receiver<Job>) -> std::result::Result<Option<Job>, WriterStopped> {
         if self.unfinished.is_none() {
             return jobs.recv().map(Some).map_err(|_gone| WriterStopped);
@@ -163,7 +165,7 @@ impl StoreWriter {
         }
     }
 
-    /// Does the jobs; without any, commits. False: the writer has failed, now or before.
+    /// Executes the jobs, or commits if there are none. Returns false if the writer has failed, now or before.
     fn write(&mut self, jobs: Vec<Job>) -> bool {
         if self.has_failed {
             return false;
@@ -185,8 +187,8 @@ impl StoreWriter {
         if self.log.file.room() < room {
             self.make_room(room)?;
         }
-        let shows = jobs.is_empty() || jobs.iter().any(|job| matches!(job, Job::Show { .. }));
-        let mut after = After::default();
+        let must_commit = jobs.is_empty() || jobs.iter().any(|job| matches!(job, Job::MakeReadable { .. }));
+        let mut after = AfterSync::default();
         for group in grouped(jobs) {
             match group {
                 JobGroup::One(Job::Append { entries, last, flushed }) => {
@@ -204,8 +206,8 @@ impl StoreWriter {
         }
         self.log.file.write(&mut self.frame)?;
         self.sync()?;
-        if after.keeps || shows || !self.waits || self.is_overdue() {
-            self.commit(after.keeps)?;
+        if after.syncs_database || must_commit || !self.waits || self.is_overdue() {
+            self.commit(after.syncs_database)?;
         }
         self.release(after);
         if self.log.file.room() < self.ahead {
@@ -215,7 +217,7 @@ impl StoreWriter {
     }
 
     /// Does jobs that change the database.
-    fn change(&mut self, group: JobGroup, after: &mut After) -> Result<()> {
+    fn change(&mut self, group: JobGroup, after: &mut AfterSync) -> Result<()> {
         // They may read the log.
         self.log.file.write(&mut self.frame)?;
         let transaction = match self.unfinished.take() {
@@ -232,7 +234,7 @@ impl StoreWriter {
 
     fn begin(&mut self) -> Result<WriteTransaction> {
         self.began = clock::now();
-        self.database.begin_write().map_err(failed)
+        self.database.begin_write().map_err(TableError::database)
     }
 
     fn is_overdue(&self) -> bool {
@@ -250,7 +252,7 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Adds slots to the write-ahead log. The database must have their places before they are used.
+    /// Adds slots to the write-ahead log. The database must have the new layout before they are used.
     fn make_room(&mut self, room: u64) -> Result<()> {
         self.log.file.grow(room + 2 * self.ahead)?;
         if self.unfinished.is_none() {
@@ -259,16 +261,16 @@ impl StoreWriter {
         self.commit(true)
     }
 
-    /// Everything in the write-ahead log must be synced.
-    fn commit(&mut self, keeps: bool) -> Result<()> {
+    /// Commits the open transaction, durably if `syncs_database`. The write-ahead log must be synced.
+    fn commit(&mut self, syncs_database: bool) -> Result<()> {
         let Some(mut transaction) = self.unfinished.take() else { return Ok(()) };
-        if keeps {
+        if syncs_database {
             put_raft(&mut raft_table(&transaction)?, row::LOG, &self.log.file.kept().encode())?;
         } else {
-            transaction.set_durability(Durability::None).map_err(failed)?;
+            transaction.set_durability(Durability::None).map_err(TableError::database)?;
         }
-        transaction.commit().map_err(failed)?;
-        if keeps {
+        transaction.commit().map_err(TableError::database)?;
+        if syncs_database {
             self.log.file.release();
         }
         if let Some(readable) = self.unreadable.take() {
@@ -277,12 +279,12 @@ impl StoreWriter {
         Ok(())
     }
 
-    fn write_one(&mut self, transaction: &WriteTransaction, job: Job, after: &mut After) -> Result<()> {
+    fn write_one(&mut self, transaction: &WriteTransaction, job: Job, after: &mut AfterSync) -> Result<()> {
         match job {
             Job::SaveVote { vote, done } => {
                 let row = wire::encoded(24, |writer| wire::write_vote(writer, &vote));
                 put_raft(&mut raft_table(transaction)?, row::VOTE, &row)?;
-                after.keeps = true;
+                after.syncs_database = true;
                 after.done.push(done);
             }
             // openraft purges the log as soon as it has requested the installation of a snapshot. Until that is done,
@@ -297,7 +299,7 @@ impl StoreWriter {
             }
             Job::SaveRow { name, value, done } => {
                 put_raft(&mut raft_table(transaction)?, name, &value)?;
-                after.keeps = true;
+                after.syncs_database = true;
                 after.done.push(done);
             }
             Job::Receive { rows, fresh, done } => {
@@ -306,11 +308,11 @@ impl StoreWriter {
             }
             Job::Install { meta, done } => {
                 self.install(transaction, &meta, after)?;
-                after.keeps = true;
+                after.syncs_database = true;
                 after.done.push(done);
             }
             Job::Apply { entries, done } => self.apply(transaction, vec![(entries, done)], after)?,
-            Job::Show { done } => after.done.push(done),
+            Job::MakeReadable { done } => after.done.push(done),
             Job::Append { .. } | Job::Truncate { .. } => unreachable!("they do not change the database"),
         }
         Ok(())
@@ -327,8 +329,8 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Takes effect with the next sync of the database: entries that reappear after a crash do no harm.
-    fn purge(&mut self, transaction: &WriteTransaction, upto: &LogId, after: &mut After) -> Result<()> {
+    /// Purges the log with the next sync of the database: entries that reappear after a crash do no harm.
+    fn purge(&mut self, transaction: &WriteTransaction, upto: &LogId, after: &mut AfterSync) -> Result<()> {
         self.settle(transaction, upto.index.saturating_add(1))?;
         let row = wire::encoded(24, |writer| wire::write_log_id(writer, upto));
         put_raft(&mut raft_table(transaction)?, row::PURGED, &row)?;
@@ -336,12 +338,12 @@ impl StoreWriter {
         if self.shared.durable.borrow().is_none_or(|durable| durable.index < upto.index) {
             after.durable = Some(Some(*upto));
             // The next entry does not follow the last one in the file.
-            after.keeps = true;
+            after.syncs_database = true;
         }
         Ok(())
     }
 
-    /// Copies the requests of queued elements to the state before their entries are purged.
+    /// Copies queued requests to the state before their entries are purged.
     fn settle(&mut self, transaction: &WriteTransaction, below: u64) -> Result<()> {
         if below <= self.log.settled {
             return Ok(());
@@ -359,7 +361,7 @@ impl StoreWriter {
     }
 
     /// Publishes and answers. Receivers may be gone when the node stops.
-    fn release(&self, after: After) {
+    fn release(&self, after: AfterSync) {
         if let Some(durable) = after.durable {
             self.shared.durable.send_replace(durable);
         }
@@ -383,7 +385,7 @@ impl StoreWriter {
 }
 
 fn raft_table(transaction: &WriteTransaction) -> Result<redb::Table<'_, &'static [u8], &'static [u8]>> {
-    transaction.open_table(database::RAFT).map_err(failed)
+    transaction.open_table(database::RAFT).map_err(TableError::database)
 }
 
 fn put_applied(state: &mut StateTables<'_>, applied: &LogId) -> Result<()> {
@@ -396,7 +398,7 @@ fn put_membership(state: &mut StateTables<'_>, membership: &StoredMembership) ->
     state.put_raft(row::MEMBERSHIP, &row)
 }
 
-/// Something to write. If `done` is dropped, it may or may not have been written.
+/// A unit of work for the writer. If `done` is dropped, it may or may not have been written.
 pub(super) enum Job {
     Append {
         entries: Vec<LogEntry>,
@@ -439,7 +441,7 @@ pub(super) enum Job {
         done: oneshot::Sender<()>,
     },
     /// Makes applied entries readable.
-    Show {
+    MakeReadable {
         done: oneshot::Sender<()>,
     },
 }
@@ -467,9 +469,9 @@ impl WriterHandle {
         Self::Inline(Box::new(Mutex::new(writer)))
     }
 
-    pub(super) fn task(writer: StoreWriter, pace: DiskPace, tasks: &mut JoinSet<()>) -> Self {
+    pub(super) fn task(writer: StoreWriter, latency: DiskLatency, tasks: &mut JoinSet<()>) -> Self {
         let (sender, jobs) = tokio::sync::mpsc::unbounded_channel();
-        tasks.spawn(writer.run_paced(jobs, pace));
+        tasks.spawn(writer.run_with_latency(jobs, latency));
         Self::Task(sender)
     }
 
@@ -491,22 +493,22 @@ impl WriterHandle {
     }
 
     /// Waits until applied entries are readable.
-    pub(super) async fn show(&self, shared: &StoreShared) -> std::result::Result<(), WriterStopped> {
+    pub(super) async fn make_readable(&self, shared: &StoreShared) -> std::result::Result<(), WriterStopped> {
         let applied = shared.applied().0.map(|applied| applied.index);
         if applied <= *shared.visible.borrow() {
             return Ok(());
         }
-        self.ask(|done| Job::Show { done }).await
+        self.ask(|done| Job::MakeReadable { done }).await
     }
 }
 
 impl Job {
     pub(super) fn needs_sync(&self) -> bool {
         // Received rows need no sync before they are installed.
-        !matches!(self, Self::Apply { .. } | Self::Receive { .. } | Self::Show { .. } | Self::Purge { .. })
+        !matches!(self, Self::Apply { .. } | Self::Receive { .. } | Self::MakeReadable { .. } | Self::Purge { .. })
     }
 
-    /// The most that it takes in the write-ahead log.
+    /// Returns the maximum bytes that the job takes in the write-ahead log.
     pub(super) fn room(&self) -> u64 {
         match self {
             Self::Append { entries, .. } => entries.iter().map(room_of).sum(),

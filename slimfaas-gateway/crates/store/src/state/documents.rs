@@ -3,47 +3,26 @@
 //! A document is stored in parts, which fit into log entries and snapshot chunks. Its first part replaces the former
 //! document; parts of another version than the first are refused. So the last gateway that begins to store one decides.
 
+pub mod command;
+
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use slimfaas_model::codec::{Codec, fixed, record, tagged};
+use slimfaas_model::codec::{Codec, record};
 use slimfaas_model::function::FunctionId;
 
+use self::command::{DocumentCommand, DocumentPart};
 use crate::state::queue::command::Reply;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};
 
 const META_KEY: &[u8] = b"documents";
 
-/// The largest content of a part.
-pub const PART_BYTES: usize = 192 << 10;
-
-tagged! {
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum DocumentCommand {
-        Put(DocumentPart) = 1,
-        Remove { function: FunctionId } = 2,
-    }
-}
-
 record! {
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct DocumentPart {
-        pub function: FunctionId,
-        /// A digest of the whole document.
-        pub version: u64 as fixed,
-        /// Counted from 0.
-        pub number: u32,
-        pub count: u32,
-        pub content: Bytes,
-    }
-}
-
-record! {
-    /// All documents together.
+    /// Totals of all API documents.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct DocumentTotals {
         /// Changes with each change of a document. Zero: there has never been one.
         pub generation: u64,
+        /// Size of all documents in bytes.
         pub bytes: u64,
     }
 }
@@ -68,7 +47,7 @@ pub(crate) fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Resul
     Ok(Reply::Done)
 }
 
-pub fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
+pub(crate) fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
     Ok(tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default())
 }
 
@@ -80,8 +59,8 @@ pub(crate) fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> 
         .collect()
 }
 
-/// The text of a document. `None`: there is none, or it is not complete yet.
-pub fn text(tables: &impl TableReader, function: &FunctionId) -> Result<Option<Vec<u8>>> {
+/// The text of a document. Returns `None` if there is none, or it is not complete yet.
+pub(crate) fn text(tables: &impl TableReader, function: &FunctionId) -> Result<Option<Vec<u8>>> {
     let Some(first) = first(function, tables)? else { return Ok(None) };
     let mut text = first.content.to_vec();
     for number in 1..first.count {
@@ -97,7 +76,7 @@ fn first(function: &FunctionId, tables: &impl TableReader) -> Result<Option<Docu
     tables.decoded(StateTable::Documents, &key(function, 0))
 }
 
-/// Returns the size of what was removed.
+/// Removes a document, and returns its size in bytes.
 fn remove(function: &FunctionId, tables: &mut impl Tables) -> Result<u64> {
     let (mut bytes, count) = (0, first(function, tables)?.map_or(0, |first| first.count));
     for number in 0..count {
@@ -122,6 +101,8 @@ fn key(function: &FunctionId, number: u32) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::state::tables::tests::MemoryTables;
 

@@ -1,13 +1,13 @@
 //! The content of a log entry: all batches of proposals that were pending when the leader created it.
 //!
-//! The proposing node encodes a batch once; it is sent and stored as those bytes. An entry of an unknown version stops the
-//! node: if it skipped the entry, its state would diverge.
+//! The proposing node encodes a batch once; it is sent and stored as those bytes. An entry of an unknown version stops
+//! the node: if it skipped the entry, its state would diverge.
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
 
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::PeerRun;
+use crate::state::queue::request::PeerRun;
 
 /// First byte of an entry.
 const FORMAT: u8 = 1;
@@ -16,17 +16,20 @@ record! {
     /// Proposals of one node, applied together and answered together.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Batch {
+        /// The proposing process.
         pub from: PeerRun,
-        /// Counted from 1 by the proposing process, and unchanged when it proposes the batch again because the outcome is
-        /// unknown. Zero: not counted, for commands that may be applied twice.
+        /// Sequence number, counted from 1 by the proposing process and unchanged on a retry. Zero disables
+        /// deduplication, for commands that may be applied twice.
         pub number: u64,
         /// The process has the replies to all its batches below this number.
         pub settled: u64,
+        /// Commands in the order in which they are applied.
         pub commands: Vec<Command>,
     }
 }
 
 impl Batch {
+    /// Returns the bytes that are sent to the leader and stored in the log.
     pub fn encode(&self) -> Bytes {
         let size: usize = self.commands.iter().map(Command::size_hint).sum();
         let mut writer = Writer::with_capacity(size + 48);
@@ -38,7 +41,7 @@ impl Batch {
 tagged! {
     /// The result of a batch.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum BatchReply {
+    pub(crate) enum BatchReply {
         /// One reply for each command, in order.
         Applied(Vec<Reply>) = 0,
         /// Nothing was applied: the process that proposed it is not registered, or was removed.
@@ -48,7 +51,7 @@ tagged! {
     }
 }
 
-/// `now_ms`: the log's time at which the leader created the entry.
+/// Encodes a log entry from encoded batches. `now_ms` is the log time at which the leader creates it.
 pub fn encode_entry(now_ms: u64, batches: &[Bytes]) -> Bytes {
     let size: usize = batches.iter().map(|batch| batch.len() + 8).sum();
     let mut writer = Writer::with_capacity(size + 16);
@@ -58,6 +61,11 @@ pub fn encode_entry(now_ms: u64, batches: &[Bytes]) -> Bytes {
     writer.0.into()
 }
 
+/// Decodes a log entry into its log time in milliseconds and its batches.
+///
+/// # Errors
+///
+/// Fails if the entry is malformed, or has an unknown version or command.
 pub fn decode_entry(bytes: Bytes) -> Result<(u64, Vec<Batch>)> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != FORMAT {

@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, QueuedBody, StoredHead, StoredRequest};
+use slimfaas_model::id::{RequestId, RunId, ScheduleId};
+use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody, RequestPayload};
 
 use super::ReplicatedState;
-use crate::state::documents::{DocumentCommand, DocumentPart};
+use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, BatchReply, decode_entry, encode_entry};
 use crate::state::jobs::command::{self as job, JobCommand, NewRun};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
-use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestLocation};
+use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::tables::tests::MemoryTables;
 
 const ME: PeerRun = PeerRun { node: 0x0102_0304_0506_0708, incarnation: 300 };
@@ -21,6 +21,14 @@ const OTHER: PeerRun = PeerRun { node: 9, incarnation: u64::MAX };
 
 fn id(number: u8) -> RequestId {
     RequestId([number; 16])
+}
+
+fn run_id(number: u8) -> RunId {
+    RunId([number; 16])
+}
+
+fn schedule_id(number: u8) -> ScheduleId {
+    ScheduleId([number; 16])
 }
 
 fn function() -> FunctionId {
@@ -33,18 +41,18 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
         function: function(),
         policy: Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 4000], retry_statuses: vec![500, 502] },
         request: Bytes::from_static(b"request"),
-        place: RequestLocation::default(),
+        position: LogPosition::default(),
         body_file,
     })
 }
 
 fn complete(number: u8, attempt: u32, end: AttemptEnd) -> Command {
-    Command::Complete { element: id(number), attempt, end }
+    Command::Complete { id: id(number), attempt, end }
 }
 
 fn new_run(number: u8) -> NewRun {
     let spec = Bytes::from_static(b"{}");
-    NewRun { id: id(number), job: function(), spec, ttl_ms: 60_000, job_max: 4, total_max: u32::MAX }
+    NewRun { id: run_id(number), job: function(), spec, ttl_ms: 60_000, job_max: 4, total_max: u32::MAX }
 }
 
 fn part() -> DocumentPart {
@@ -52,32 +60,33 @@ fn part() -> DocumentPart {
     DocumentPart { function: function(), version: 0x0102_0304_0506_0708, number: 0, count: 300, content }
 }
 
-/// Every command, so that elements and runs of every phase are left.
+/// Every command, so that requests and runs of every phase are left.
 fn entries() -> Vec<(u64, Vec<Command>)> {
     let file = BodyFile { digest: [3; 32], bytes: 1 << 30 };
-    let finish = |number, end| JobCommand::Finish { id: id(number), end };
-    let adopt = JobCommand::Adopt { id: id(34), job: function(), queued_ms: 1, started_ms: 2, ttl_ms: 3 };
-    let schedule = JobCommand::Schedule { id: id(41), job: function(), spec: "{}".into(), job_max: 1, total_max: 1000 };
+    let finish = |number, end| JobCommand::Finish { id: run_id(number), end };
+    let adopt = JobCommand::Adopt { id: run_id(34), job: function(), queued_ms: 1, started_ms: 2, ttl_ms: 3 };
+    let schedule =
+        JobCommand::Schedule { id: schedule_id(41), job: function(), spec: "{}".into(), job_max: 1, total_max: 1000 };
     let jobs = [
         JobCommand::Run(new_run(31)),
         JobCommand::Run(new_run(32)),
         JobCommand::Run(new_run(33)),
         JobCommand::Run(new_run(35)),
-        JobCommand::Start { id: id(31), parallel: 300 },
-        JobCommand::Start { id: id(32), parallel: 300 },
-        JobCommand::Start { id: id(33), parallel: 300 },
-        JobCommand::Created { id: id(31) },
+        JobCommand::Start { id: run_id(31), concurrency: 300 },
+        JobCommand::Start { id: run_id(32), concurrency: 300 },
+        JobCommand::Start { id: run_id(33), concurrency: 300 },
+        JobCommand::Created { id: run_id(31) },
         finish(32, job::RunEnd::Succeeded),
         finish(33, job::RunEnd::failed("exit code 3")),
         adopt,
-        JobCommand::Delete { id: id(34) },
-        JobCommand::Forget { id: id(32) },
+        JobCommand::Delete { id: run_id(34) },
+        JobCommand::Forget { id: run_id(32) },
         schedule.clone(),
-        JobCommand::See { id: id(42), job: function() },
-        JobCommand::See { id: id(43), job: function() },
-        JobCommand::Unschedule { id: id(43) },
-        JobCommand::Fire { schedule: id(41), planned_ms: 6000, run: Some(new_run(36)) },
-        JobCommand::Fire { schedule: id(42), planned_ms: 6000, run: None },
+        JobCommand::See { id: schedule_id(42), job: function() },
+        JobCommand::See { id: schedule_id(43), job: function() },
+        JobCommand::Unschedule { id: schedule_id(43) },
+        JobCommand::Fire { schedule: schedule_id(41), planned_ms: 6000, run: Some(new_run(36)) },
+        JobCommand::Fire { schedule: schedule_id(42), planned_ms: 6000, run: None },
     ];
     vec![
         (1000, vec![Command::PeerUp(ME), Command::PeerUp(OTHER), Command::Limits(QueueQuota::default())]),
@@ -94,7 +103,7 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
         ),
         (3200, vec![Command::Replay(id(9)), Command::Delete(id(9)), Command::PeerDown(OTHER), Command::PeerUp(OTHER)]),
         (3300, vec![Command::Pause { function: function(), paused: true }, complete(6, 1, AttemptEnd::Returned)]),
-        (3400, vec![Command::Callback { element: id(9), succeeded: true }, enqueue(7, None), enqueue(8, None)]),
+        (3400, vec![Command::Callback { id: id(9), succeeded: true }, enqueue(7, None), enqueue(8, None)]),
         (
             3500,
             vec![Command::Purge { function: function(), max: 1 }, Command::DeleteDead { function: function(), max: 0 }],
@@ -108,7 +117,7 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
             7000,
             vec![
                 Command::Job(schedule),
-                Command::Job(JobCommand::Fire { schedule: id(41), planned_ms: 6500, run: None }),
+                Command::Job(JobCommand::Fire { schedule: schedule_id(41), planned_ms: 6500, run: None }),
             ],
         ),
         (
@@ -169,17 +178,17 @@ fn requests_have_their_format() {
         QueuedBody::File(BodyFile { digest: [7; 32], bytes: 1 << 40 }),
     ] {
         let headers = [("x-a", &b"\xff"[..]), ("x-a", b"2")];
-        let request = StoredRequest {
+        let request = RequestPayload {
             method: "POST".to_owned(),
             path_and_query: "/a?b=c".to_owned(),
             headers: headers.map(|(name, value)| (name.to_owned(), Bytes::from_static(value))).into(),
             body,
         };
         let headers: Vec<_> = request.headers.iter().map(|(name, value)| (name.as_str(), &value[..])).collect();
-        let encoded = StoredHead::new(&request.method, &request.path_and_query, &headers).with_body(&request.body);
+        let encoded = PayloadHead::new(&request.method, &request.path_and_query, &headers).with_body(&request.body);
         writeln!(text, "{}", hex(&encoded)).unwrap();
-        assert!(StoredRequest::decode(encoded.slice(..encoded.len() - 1)).is_err());
-        assert_eq!(StoredRequest::decode(encoded), Ok(request));
+        assert!(RequestPayload::decode(encoded.slice(..encoded.len() - 1)).is_err());
+        assert_eq!(RequestPayload::decode(encoded), Ok(request));
     }
     insta::assert_snapshot!(text);
 }

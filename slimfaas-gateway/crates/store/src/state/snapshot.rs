@@ -12,24 +12,29 @@ const CHUNK_BYTES: usize = 512 << 10;
 
 /// The start of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct SnapshotPosition {
     table: StateTable,
     from: Vec<u8>,
 }
 
-impl Position {
+impl SnapshotPosition {
+    /// Returns the position of the first chunk.
     pub fn start() -> Self {
         Self { table: StateTable::ALL[0], from: Vec::new() }
     }
 }
 
 /// The encoded rows of one chunk, and the start of the next one, if any.
-pub fn chunk_at(tables: &impl TableReader, position: &Position) -> Result<(Bytes, Option<Position>)> {
+///
+/// # Errors
+///
+/// Fails if a row, or the log entry of a queued request, cannot be read.
+pub fn chunk_at(tables: &impl TableReader, position: &SnapshotPosition) -> Result<(Bytes, Option<SnapshotPosition>)> {
     let mut writer = Writer::with_capacity(CHUNK_BYTES + 4096);
     for table in StateTable::ALL.into_iter().skip_while(|table| *table != position.table) {
         let from = if table == position.table { &position.from[..] } else { &[] };
         // The receiver does not have the log, so requests are sent from wherever they are.
-        let listed = if table == StateTable::Requests { StateTable::Elements } else { table };
+        let listed = if table == StateTable::Requests { StateTable::QueuedRequests } else { table };
         for row in tables.scan(listed, from) {
             let (mut key, mut value) = row?;
             if table == StateTable::Requests {
@@ -41,7 +46,7 @@ pub fn chunk_at(tables: &impl TableReader, position: &Position) -> Result<(Bytes
             writer.bytes(&value);
             if writer.0.len() > CHUNK_BYTES {
                 key.push(0);
-                return Ok((sealed(writer), Some(Position { table, from: key })));
+                return Ok((sealed(writer), Some(SnapshotPosition { table, from: key })));
             }
         }
     }
@@ -75,7 +80,7 @@ mod tests {
     use slimfaas_model::codec::Codec;
 
     use super::*;
-    use crate::state::queue::element::{QueuedRequest, RequestLocation};
+    use crate::state::queue::request::{LogPosition, QueuedRequest};
     use crate::state::tables::Tables;
     use crate::state::tables::tests::MemoryTables;
 
@@ -84,13 +89,13 @@ mod tests {
         let mut tables = MemoryTables::default();
         let mut whole = MemoryTables::default();
         tables.entries.insert(1, vec![1; 1000].into());
-        let request = RequestLocation { entry: 1, offset: 0, bytes: 1000 };
+        let position = LogPosition { entry: 1, offset: 0, bytes: 1000 };
         for number in 0..3000_u64 {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&number.to_be_bytes());
-            let element = QueuedRequest { request, ..QueuedRequest::default() }.to_row();
+            let queued = QueuedRequest { position, ..QueuedRequest::default() }.to_row();
             for tables in [&mut tables, &mut whole] {
-                tables.put(StateTable::Elements, &id, &element).unwrap();
+                tables.put(StateTable::QueuedRequests, &id, &queued).unwrap();
             }
             // Half of the requests are in the log only.
             let request = if number % 2 == 0 { vec![1; 1000] } else { vec![2; 1000] };
@@ -99,7 +104,7 @@ mod tests {
                 tables.put(StateTable::Requests, &id, &request).unwrap();
             }
         }
-        let (mut copy, mut chunks, mut next) = (MemoryTables::default(), 0, Some(Position::start()));
+        let (mut copy, mut chunks, mut next) = (MemoryTables::default(), 0, Some(SnapshotPosition::start()));
         while let Some(position) = next {
             let chunk;
             (chunk, next) = chunk_at(&tables, &position).unwrap();
@@ -116,7 +121,7 @@ mod tests {
     fn detects_any_flipped_bit() {
         let mut tables = MemoryTables::default();
         tables.put(StateTable::Meta, b"key", b"value").unwrap();
-        let (chunk, _) = chunk_at(&tables, &Position::start()).unwrap();
+        let (chunk, _) = chunk_at(&tables, &SnapshotPosition::start()).unwrap();
         for bit in 0..chunk.len() * 8 {
             let mut flipped = chunk.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -13,21 +13,21 @@ pub enum StateTable {
     Functions = 1,
     /// Peer → its incarnation.
     Nodes = 2,
-    /// Element → its state and attempts.
-    Elements = 3,
-    /// Element → its request, if the log entry that brought it is no longer kept.
+    /// Request id → its phase and attempts.
+    QueuedRequests = 3,
+    /// Request id → its encoded head and body, if its log entry was purged.
     Requests = 4,
-    /// Function's number, sequence number → element that waits for a slot.
+    /// Function's number, sequence number → request that waits for a slot.
     Ready = 5,
-    /// Peer, sequence number → element that the peer is delivering.
+    /// Peer, sequence number → request that the peer is delivering.
     Held = 6,
-    /// Time, sequence number → element whose timer is due then.
+    /// Time, sequence number → request whose timer is due then.
     Timers = 7,
     /// Function's number, sequence number → dead letter.
     Dead = 8,
     /// Peer, number of its batch → replies that the peer may not have received.
     Replies = 9,
-    /// Element → the file that is its body, for those that have one.
+    /// Request id → its body file, if it has one.
     Bodies = 10,
     /// Run of a job → its phase.
     JobRuns = 11,
@@ -40,11 +40,11 @@ pub enum StateTable {
 }
 
 impl StateTable {
-    pub const ALL: [Self; 15] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
-        Self::Elements,
+        Self::QueuedRequests,
         Self::Requests,
         Self::Ready,
         Self::Held,
@@ -58,17 +58,17 @@ impl StateTable {
         Self::Documents,
     ];
 
-    pub fn of(number: u8) -> Option<Self> {
+    pub(crate) fn of(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number)).copied()
     }
 
-    /// Its name in the database and in messages.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the table's name in the storage format and in messages.
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Meta => "meta",
             Self::Functions => "functions",
             Self::Nodes => "nodes",
-            Self::Elements => "elements",
+            Self::QueuedRequests => "elements",
             Self::Requests => "requests",
             Self::Ready => "ready",
             Self::Held => "held",
@@ -87,40 +87,64 @@ impl StateTable {
 /// The state cannot be read or written. The node must stop, because its state would diverge.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
+    /// The database or the disk reported an error.
     #[error("the database failed: check the disk")]
     Database(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// A row fails its checksum, or contradicts another row.
     #[error("table {} is corrupt at key {}: {problem}", table.as_str(), hex(key))]
-    Corrupt { table: StateTable, key: Vec<u8>, problem: &'static str },
-    /// The bytes have their checksum, but not a form that this version knows.
+    Corrupt {
+        /// Table of the row.
+        table: StateTable,
+        /// Key of the row.
+        key: Vec<u8>,
+        /// Description of the defect, which completes the error message.
+        problem: &'static str,
+    },
+    /// The checksum is valid, but this version does not know the format.
     #[error(
-        "{place} {problem}: another version wrote it. The files are unchanged; start the newest release that has used them"
+        "{location} {problem}: another version wrote it. The files are unchanged; start the newest release that has used them"
     )]
-    OtherVersion { place: String, problem: &'static str },
+    OtherVersion {
+        /// Description of the file, row or log entry.
+        location: String,
+        /// Description of the defect, which completes the error message.
+        problem: &'static str,
+    },
+    /// A synced log entry is missing or fails its checksum.
     #[error("log entry {index} {problem}")]
-    CorruptLog { index: u64, problem: &'static str },
+    CorruptLog {
+        /// Index of the log entry.
+        index: u64,
+        /// Description of the defect, which completes the error message.
+        problem: &'static str,
+    },
 }
 
 impl TableError {
+    pub(crate) fn database(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Database(Box::new(error))
+    }
+
     pub(crate) fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
         Self::Corrupt { table, key: key.to_vec(), problem }
     }
 
-    /// The disk returns other bytes than were written.
+    /// Returns whether the disk returned other bytes than were written.
     pub(crate) fn is_corruption(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::CorruptLog { .. })
     }
 
-    /// A row that has its checksum.
+    /// Maps the decoding error of a row whose checksum is valid.
     pub(crate) fn undecodable(table: StateTable, key: &[u8]) -> impl Fn(DecodeError) -> Self {
         move |error| {
-            let place = format!("a row of table {} at key {}", table.as_str(), hex(key));
-            Self::OtherVersion { place, problem: error.0 }
+            let location = format!("a row of table {} at key {}", table.as_str(), hex(key));
+            Self::OtherVersion { location, problem: error.0 }
         }
     }
 
-    /// A log entry that has its checksum.
+    /// Maps the decoding error of a log entry whose checksum is valid.
     pub(crate) fn undecodable_entry(index: u64) -> impl Fn(DecodeError) -> Self {
-        move |error| Self::OtherVersion { place: format!("log entry {index}"), problem: error.0 }
+        move |error| Self::OtherVersion { location: format!("log entry {index}"), problem: error.0 }
     }
 }
 
@@ -128,18 +152,33 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Result of an operation on the tables.
 pub type Result<T> = std::result::Result<T, TableError>;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Bytes);
 
+/// Read access to the tables and the log within one transaction.
 pub trait TableReader {
+    /// Returns the value of a key, if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or corruption.
     fn value(&self, table: StateTable, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// The row with the smallest key that is at least `from`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or corruption.
     fn first(&self, table: StateTable, from: &[u8]) -> Result<Option<Row>>;
 
     /// The content of a log entry, unless it was purged.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or corruption.
     fn entry(&self, index: u64) -> Result<Option<Bytes>>;
 
     /// All rows whose keys are at least `from`, in order.
@@ -158,6 +197,10 @@ pub trait TableReader {
     }
 
     /// The decoded value of a row.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, on corruption, or if the value has an unknown format.
     fn decoded<T: Codec>(&self, table: StateTable, key: &[u8]) -> Result<Option<T>> {
         let Some(row) = self.value(table, key)? else { return Ok(None) };
         decode(table, key, row).map(Some)
@@ -165,15 +208,15 @@ pub trait TableReader {
 }
 
 /// Decodes the value of a row.
-pub fn decode<T: Codec>(table: StateTable, key: &[u8], value: Bytes) -> Result<T> {
+pub(crate) fn decode<T: Codec>(table: StateTable, key: &[u8], value: Bytes) -> Result<T> {
     T::from_row(value).map_err(TableError::undecodable(table, key))
 }
 
 /// Reads and changes within one transaction.
-pub trait Tables: TableReader {
+pub(crate) trait Tables: TableReader {
     fn put(&mut self, table: StateTable, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// Does nothing if the key does not exist.
+    /// Removes a row, if it exists.
     fn remove(&mut self, table: StateTable, key: &[u8]) -> Result<()>;
 
     /// Removes a request of this log entry from [`StateTable::Requests`], if it is there.
@@ -181,7 +224,7 @@ pub trait Tables: TableReader {
 }
 
 /// Two numbers as one key, ordered by the first and then by the second.
-pub fn pair(first: u64, second: u64) -> [u8; 16] {
+pub(crate) fn pair(first: u64, second: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&first.to_be_bytes());
     key[8..].copy_from_slice(&second.to_be_bytes());

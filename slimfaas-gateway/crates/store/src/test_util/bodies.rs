@@ -10,7 +10,7 @@ use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
-use slimfaas_model::request::{BodyFile, QueuedBody, StoredHead};
+use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::{CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_runtime::drain;
@@ -19,16 +19,16 @@ use tokio::task::JoinSet;
 
 use crate::bodies::{Bodies, BodiesOptions, Missing, StoredBody, UploadError};
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, Policy, RequestLocation};
+use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use crate::{AssignedRequest, DiskWriter, Effect, LOG_BYTES, Store, StoreError, StoreOptions};
 
-/// Longer than the interval of the maintenance.
+/// Deadline of every wait; longer than the maintenance interval.
 pub const WAIT: Duration = Duration::from_secs(60);
 
-/// Not a multiple of a part, and more parts than a peer's queue has.
+/// Size of a test body: not a multiple of a part, and more parts than a peer's queue holds.
 pub const BYTES: usize = 2_500_001;
 
-pub struct TestNode {
+pub struct BodiesNode {
     pub bodies: Bodies,
     pub store: Store,
     pub deliveries: mpsc::UnboundedReceiver<AssignedRequest>,
@@ -36,8 +36,8 @@ pub struct TestNode {
     _drain: drain::Trigger,
 }
 
-pub struct Cluster {
-    pub nodes: BTreeMap<String, TestNode>,
+pub struct BodiesCluster {
+    pub nodes: BTreeMap<String, BodiesNode>,
     listed: watch::Sender<Arc<[Peer]>>,
     dir: tempfile::TempDir,
 }
@@ -51,7 +51,7 @@ pub fn content(seed: u64) -> Vec<u8> {
     (0..BYTES as u64).map(|at| ((at + seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
 }
 
-impl Cluster {
+impl BodiesCluster {
     pub async fn of(names: &[&str]) -> Self {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
@@ -69,7 +69,7 @@ impl Cluster {
         self.start_with(name, 0).await;
     }
 
-    /// `reserve`: bytes that bodies leave free on the disk.
+    /// Starts a node whose bodies leave `reserve` bytes of the disk free.
     pub async fn start_with(&mut self, name: &str, reserve: u64) {
         let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
         let listen = ([127, 0, 0, 1], 0).into();
@@ -129,15 +129,15 @@ impl Cluster {
             while let Some(effect) = effects.recv().await {
                 match effect {
                     Effect::Deliver(delivery) => drop(deliver.send(delivery)),
-                    Effect::ReleaseBody { element, .. } => of.release(element),
+                    Effect::ReleaseBody { id, .. } => of.release(id),
                     Effect::Revoke { .. } | Effect::RevokeAll => {}
                 }
             }
         });
-        self.nodes.insert(name.to_owned(), TestNode { bodies, store, deliveries, tasks, _drain: drain });
+        self.nodes.insert(name.to_owned(), BodiesNode { bodies, store, deliveries, tasks, _drain: drain });
     }
 
-    /// Like `kill -9`; the address remains listed.
+    /// Stops a node like `kill -9`; its address remains listed.
     pub async fn kill(&mut self, name: &str) {
         let mut node = self.nodes.remove(name).unwrap();
         node.tasks.shutdown().await;
@@ -172,7 +172,7 @@ impl Cluster {
         until(&format!("{name} has {expected:?}"), || self.files(name) == expected).await;
     }
 
-    /// Uploads through one node, and stores the element.
+    /// Uploads through one node, and stores the request.
     pub async fn enqueue(&self, name: &str, id: RequestId, bytes: &[u8]) -> BodyFile {
         let stored = upload(self.bodies(name), id, bytes).await.unwrap();
         let file = stored.file;
@@ -181,7 +181,7 @@ impl Cluster {
         file
     }
 
-    /// Like the queue's worker.
+    /// Reads a body as the queue worker does.
     pub async fn read(&self, name: &str, id: RequestId, file: BodyFile) -> Result<Vec<u8>, Missing> {
         let opened = tokio::time::timeout(WAIT, self.bodies(name).open_file(id, file)).await.expect("it is opened");
         let mut bytes = Vec::new();
@@ -189,19 +189,19 @@ impl Cluster {
         Ok(bytes)
     }
 
-    /// Has a node fetch the bodies that it lacks.
+    /// Makes a node fetch the bodies that it lacks.
     pub fn repair(&self, name: &str) {
         self.bodies(name).request_repair();
     }
 }
 
-impl TestNode {
+impl BodiesNode {
     pub async fn propose(&self, command: Command) -> Reply {
         self.store.propose(command, WAIT).await.unwrap()
     }
 
-    pub async fn complete(&self, element: RequestId, attempt: u32) {
-        self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(200) }).await;
+    pub async fn complete(&self, id: RequestId, attempt: u32) {
+        self.propose(Command::Complete { id, attempt, end: AttemptEnd::Status(200) }).await;
     }
 }
 
@@ -218,8 +218,8 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
         id,
         function: FunctionId::new("demo", "f"),
         policy: Policy { timeout_ms: 5000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
-        request: StoredHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
-        place: RequestLocation::default(),
+        request: PayloadHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
+        position: LogPosition::default(),
         body_file: Some(file),
     })
 }

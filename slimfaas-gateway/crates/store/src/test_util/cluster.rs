@@ -16,11 +16,11 @@ use tokio::sync::{RwLock, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, Policy, RequestLocation};
+use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use crate::transport::{Calling, Lane, Transport, TransportError};
 use crate::{DiskWriter, Effect, Effects, Store, StoreError, StoreOptions};
 
-pub const WAIT: Duration = Duration::from_secs(20);
+pub const WAIT: Duration = Duration::from_secs(60);
 
 /// Carries calls between the nodes of one test.
 #[derive(Default)]
@@ -28,11 +28,13 @@ pub struct Net {
     served: Mutex<BTreeMap<SocketAddr, Store>>,
     /// Pairs without a connection, in both orders.
     cut: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
-    /// Calls arrive, their answers do not.
+    /// Pairs whose calls arrive but whose answers are dropped.
     mute: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
+    /// Answers dropped so far.
+    pub dropped_answers: AtomicU64,
     /// Calls that carry a snapshot, made so far.
     pub snapshot_calls: AtomicU64,
-    /// While it is locked for writing, such calls wait.
+    /// Gate that holds back snapshot calls while it is locked for writing.
     pub snapshots: RwLock<()>,
 }
 
@@ -55,6 +57,7 @@ impl Transport for Port {
             };
             let answer = tokio::time::timeout(timeout, store.serve(payload)).await;
             if is_cut() || self.net.mute.lock().contains(&(self.at, to)) {
+                self.net.dropped_answers.fetch_add(1, Ordering::Relaxed);
                 return Err(TransportError::NotAnswered(format!("{to} was cut off")));
             }
             answer.map_err(|_late| TransportError::NotAnswered(format!("{to} is slow")))
@@ -70,7 +73,7 @@ pub struct TestNode {
     tasks: JoinSet<()>,
 }
 
-pub struct Cluster {
+pub struct StoreCluster {
     pub net: Arc<Net>,
     pub listed: watch::Sender<Arc<[Peer]>>,
     desired: watch::Sender<DesiredNodes>,
@@ -79,7 +82,7 @@ pub struct Cluster {
     next_port: u16,
 }
 
-impl Cluster {
+impl StoreCluster {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listed = watch::Sender::new(Arc::new([]) as Arc<[Peer]>);
@@ -254,7 +257,7 @@ pub fn enqueue(number: u64, name: &str) -> Command {
         function: function(name),
         policy,
         request,
-        place: RequestLocation::default(),
+        position: LogPosition::default(),
         body_file: None,
     })
 }
@@ -268,19 +271,19 @@ impl TestNode {
         self.store.propose(command, WAIT).await.unwrap()
     }
 
-    /// The next delivery: its element and try.
+    /// Waits for the next delivery, and returns its request id, `attempt` and `try_number`.
     pub async fn delivery(&mut self) -> (RequestId, u32, u32) {
         loop {
             let effect =
                 tokio::time::timeout(WAIT, self.effects.recv()).await.expect("something is delivered").unwrap();
             if let Effect::Deliver(delivery) = effect {
                 let assignment = delivery.assignment;
-                return (assignment.element, assignment.attempt, assignment.try_number);
+                return (assignment.id, assignment.attempt, assignment.try_number);
             }
         }
     }
 
-    pub async fn complete(&self, element: RequestId, attempt: u32, status: u16) -> Reply {
-        self.propose(Command::Complete { element, attempt, end: AttemptEnd::Status(status) }).await
+    pub async fn complete(&self, id: RequestId, attempt: u32, status: u16) -> Reply {
+        self.propose(Command::Complete { id, attempt, end: AttemptEnd::Status(status) }).await
     }
 }

@@ -1,13 +1,13 @@
 //! A single node, end to end.
 
 use crate::state::queue::command::{Command, Enqueue, Reply};
-use crate::state::queue::element::{AttemptEnd, RequestPhase};
-use crate::test_util::cluster::{Cluster, budget, enqueue, function, id};
+use crate::state::queue::request::{AttemptEnd, RequestPhase};
+use crate::test_util::cluster::{StoreCluster, budget, enqueue, function, id};
 use crate::{Effect, REQUEST_BYTES_MAX, StoreError};
 
 #[tokio::test]
 async fn a_single_node_stores_delivers_and_deletes() {
-    let mut cluster = Cluster::of(&["a"]).await;
+    let mut cluster = StoreCluster::of(&["a"]).await;
     let node = cluster.nodes.get_mut("a").unwrap();
     assert_eq!(node.propose(enqueue(1, "f")).await, Reply::Done);
     assert_eq!(node.store.queue(&function("f")).unwrap().ready, 1);
@@ -20,7 +20,7 @@ async fn a_single_node_stores_delivers_and_deletes() {
     node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
     let (dead, next) = node.store.dead_letters(&function("f"), 0, 10).unwrap();
     assert_eq!((dead.len(), next), (1, None));
-    let ends: Vec<_> = dead[0].element.history.iter().map(|attempt| attempt.end.clone()).collect();
+    let ends: Vec<_> = dead[0].queued.history.iter().map(|attempt| attempt.end.clone()).collect();
     assert_eq!(ends, [AttemptEnd::Status(500), AttemptEnd::Status(500)]);
     assert_eq!(node.propose(Command::Replay(id(1))).await, Reply::Done);
     assert_eq!(node.delivery().await, (id(1), 3, 1));
@@ -32,7 +32,7 @@ async fn a_single_node_stores_delivers_and_deletes() {
 
 #[tokio::test]
 async fn a_restarted_node_redelivers_what_was_running() {
-    let mut cluster = Cluster::of(&["a"]).await;
+    let mut cluster = StoreCluster::of(&["a"]).await;
     let node = cluster.nodes.get_mut("a").unwrap();
     node.propose(budget("f", 1)).await;
     for number in 1..=3 {
@@ -43,21 +43,21 @@ async fn a_restarted_node_redelivers_what_was_running() {
     cluster.kill("a").await;
     cluster.start("a").await;
     let node = cluster.nodes.get_mut("a").unwrap();
-    assert_eq!(node.delivery().await, (id(1), 2, 1), "a failure of the node uses up no try");
+    assert_eq!(node.delivery().await, (id(1), 2, 1), "a failure of the node uses up no retry");
     assert_eq!(node.store.me().node, former.node);
     assert_ne!(node.store.me().incarnation, former.incarnation);
     assert_eq!(node.complete(id(1), 1, 200).await, Reply::Stale);
     assert_eq!(node.complete(id(1), 2, 200).await, Reply::Done);
     assert_eq!(node.delivery().await, (id(2), 1, 1));
-    node.store.show().await.unwrap();
-    let found = node.store.element(id(3)).unwrap().unwrap();
-    assert_eq!((found.function, found.element.phase), (function("f"), RequestPhase::Ready));
+    node.store.make_readable().await.unwrap();
+    let found = node.store.queued_request(id(3)).unwrap().unwrap();
+    assert_eq!((found.function, found.queued.phase), (function("f"), RequestPhase::Ready));
     cluster.stop("a").await;
 }
 
 #[tokio::test]
 async fn pages_through_dead_letters() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = StoreCluster::of(&["a"]).await;
     let node = &cluster.nodes["a"];
     node.propose(budget("f", 10)).await;
     for number in 1..=5 {
@@ -77,34 +77,34 @@ async fn pages_through_dead_letters() {
 
 #[tokio::test]
 async fn reports_a_corrupt_log_entry() {
-    let disk = super::disk::PowerDisk::default();
+    let disk = crate::test_util::disk::SimulatedDisk::default();
     let node = super::power::start(&disk, crate::DiskWriter::Thread).await.unwrap();
     let long = 7_u64.to_be_bytes().repeat(128);
     node.store.propose(enqueue(7, "f"), crate::test_util::cluster::WAIT).await.unwrap();
     node.store.propose(enqueue(8, "f"), crate::test_util::cluster::WAIT).await.unwrap();
     node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
     assert_eq!(disk.flip_bits_in(&long), 1, "it is in the log");
-    let again = disk.after_power_failure(super::disk::Luck::Nothing);
+    let again = disk.after_power_failure(super::disk::SurvivingWrites::Nothing);
     let opened = super::power::start(&again, crate::DiskWriter::Thread).await;
     let Err(error) = opened else { panic!("a corrupt file is opened") };
     let named = error.to_string();
-    assert!(named.contains("log entry ") && named.contains("does not have its checksum"), "{error}");
+    assert!(named.contains("log entry ") && named.contains("checksum mismatch"), "{error}");
 }
 
 #[tokio::test]
 async fn the_store_fails_when_raft_ends() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = StoreCluster::of(&["a"]).await;
     let node = &cluster.nodes["a"];
     node.store.abort().await;
     let mut failure = node.store.failure();
     let reason = tokio::time::timeout(crate::test_util::cluster::WAIT, failure.wait_for(Option::is_some)).await;
     let reason = reason.expect("soon").expect("the store exists").clone();
-    assert!(reason.is_some_and(|reason| reason.contains("Raft has ended by itself")));
+    assert!(reason.is_some_and(|reason| reason.contains("Raft stopped unexpectedly")));
 }
 
 #[tokio::test]
 async fn rejects_requests_that_are_too_large_for_the_log() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = StoreCluster::of(&["a"]).await;
     let Command::Enqueue(enqueue) = enqueue(1, "f") else { unreachable!() };
     for (bytes, expected) in [(REQUEST_BYTES_MAX, Ok(Reply::Done)), (REQUEST_BYTES_MAX + 1, Err(StoreError::TooLarge))]
     {
@@ -116,14 +116,14 @@ async fn rejects_requests_that_are_too_large_for_the_log() {
 
 #[tokio::test]
 async fn purges_the_log_of_former_processes() {
-    let mut cluster = Cluster::of(&["a"]).await;
+    let mut cluster = StoreCluster::of(&["a"]).await;
     let Command::Enqueue(enqueue) = enqueue(1, "f") else { unreachable!() };
     // Each process writes less than the 1 MiB that is kept.
     for life in 0..5 {
         for number in 0..3 {
             let request = vec![0; 200 << 10].into();
-            let element = Enqueue { id: id(life * 3 + number), request, ..enqueue.clone() };
-            assert_eq!(cluster.nodes["a"].propose(Command::Enqueue(element)).await, Reply::Done);
+            let large = Enqueue { id: id(life * 3 + number), request, ..enqueue.clone() };
+            assert_eq!(cluster.nodes["a"].propose(Command::Enqueue(large)).await, Reply::Done);
         }
         cluster.kill("a").await;
         cluster.start("a").await;

@@ -8,10 +8,11 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::disk::{Half, Luck, PowerDisk};
+use super::disk::{Half, SurvivingWrites};
 use crate::state::queue::command::{Command, Reply};
-use crate::state::queue::element::{AttemptEnd, RequestPhase};
+use crate::state::queue::request::{AttemptEnd, RequestPhase};
 use crate::test_util::cluster::{Net, Port, WAIT, budget, enqueue, function, id};
+use crate::test_util::disk::SimulatedDisk;
 use crate::{DiskWriter, Effects, Store, StoreOptions};
 
 pub(super) struct SingleNode {
@@ -21,7 +22,7 @@ pub(super) struct SingleNode {
     _tasks: JoinSet<()>,
 }
 
-pub(super) async fn start(disk: &PowerDisk, writer: DiskWriter) -> Result<SingleNode, crate::StoreError> {
+pub(super) async fn start(disk: &SimulatedDisk, writer: DiskWriter) -> Result<SingleNode, crate::StoreError> {
     let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let options = StoreOptions {
         name: "a".into(),
@@ -43,49 +44,48 @@ pub(super) async fn start(disk: &PowerDisk, writer: DiskWriter) -> Result<Single
     Ok(SingleNode { store, effects, _stop: stop, _tasks: tasks })
 }
 
-/// What the store acknowledged before the power failure.
+/// Operations that the store acknowledged before the power failure.
 #[derive(Debug, Default)]
 struct Acknowledged {
     stored: BTreeSet<u64>,
     done: BTreeSet<u64>,
-    /// Completed, without a reply.
+    /// Requests whose completion was proposed, with or without a reply.
     perhaps_done: BTreeSet<u64>,
 }
 
-const ELEMENTS: u64 = 12;
+const REQUESTS: u64 = 12;
 
 /// Proposes until everything is done or the store fails.
 async fn run(node: &mut SingleNode, acknowledged: &mut Acknowledged) {
-    let timeout = Duration::from_secs(5);
-    for number in 1..=ELEMENTS {
-        if node.store.propose(enqueue(number, "f"), timeout).await != Ok(Reply::Done) {
+    for number in 1..=REQUESTS {
+        if node.store.propose(enqueue(number, "f"), WAIT).await != Ok(Reply::Done) {
             return;
         }
         acknowledged.stored.insert(number);
-        if number == ELEMENTS / 2 && node.store.propose(budget("f", 2), timeout).await.is_err() {
+        if number == REQUESTS / 2 && node.store.propose(budget("f", 2), WAIT).await.is_err() {
             return;
         }
     }
-    for _ in 0..ELEMENTS / 3 {
+    for _ in 0..REQUESTS / 3 {
         let Ok(Some(effect)) = tokio::time::timeout(WAIT, node.effects.recv()).await else { return };
         let crate::Effect::Deliver(delivery) = effect else { continue };
-        let (element, attempt) = (delivery.assignment.element, delivery.assignment.attempt);
-        let number = u128::from_be_bytes(element.0) as u64;
+        let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
+        let number = u128::from_be_bytes(id.0) as u64;
         acknowledged.perhaps_done.insert(number);
-        let complete = Command::Complete { element, attempt, end: AttemptEnd::Status(200) };
-        if node.store.propose(complete, timeout).await != Ok(Reply::Done) {
+        let complete = Command::Complete { id, attempt, end: AttemptEnd::Status(200) };
+        if node.store.propose(complete, WAIT).await != Ok(Reply::Done) {
             return;
         }
         acknowledged.done.insert(number);
     }
 }
 
-async fn check(disk: &PowerDisk, acknowledged: &Acknowledged, context: &str) {
+async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str) {
     let node = start(disk, DiskWriter::Inline).await.unwrap_or_else(|error| panic!("{context}: {error}"));
     // The log is applied as soon as the node leads again.
     assert_eq!(node.store.propose(enqueue(99, "f"), WAIT).await, Ok(Reply::Done), "{context}");
     for number in &acknowledged.stored {
-        let found = node.store.element(id(*number)).unwrap();
+        let found = node.store.queued_request(id(*number)).unwrap();
         if acknowledged.done.contains(number) {
             assert_eq!(found, None, "{context}: {number} was done");
         } else if !acknowledged.perhaps_done.contains(number) {
@@ -95,12 +95,15 @@ async fn check(disk: &PowerDisk, acknowledged: &Acknowledged, context: &str) {
         }
     }
     let running = node.store.queue(&function("f")).unwrap().running;
-    let held = (1..=ELEMENTS).filter(|number| {
-        let found = node.store.element(id(*number)).unwrap();
-        found.is_some_and(|found| matches!(found.element.phase, RequestPhase::Running { .. }))
+    let held = (1..=REQUESTS).filter(|number| {
+        let found = node.store.queued_request(id(*number)).unwrap();
+        found.is_some_and(|found| matches!(found.queued.phase, RequestPhase::Running { .. }))
     });
     let held = held.count() as u64
-        + u64::from(matches!(node.store.element(id(99)).unwrap().unwrap().element.phase, RequestPhase::Running { .. }));
+        + u64::from(matches!(
+            node.store.queued_request(id(99)).unwrap().unwrap().queued.phase,
+            RequestPhase::Running { .. }
+        ));
     assert_eq!(held, running, "{context}");
     assert_eq!(*node.store.failure().borrow(), None, "{context}");
 }
@@ -108,42 +111,48 @@ async fn check(disk: &PowerDisk, acknowledged: &Acknowledged, context: &str) {
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_at_any_sync() {
     let steps = lose_power_at_every_sync(DiskWriter::Inline).await;
-    assert!(steps as u64 >= ELEMENTS + ELEMENTS / 3, "each step was the last of some run: {steps}");
+    assert!(steps as u64 >= REQUESTS + REQUESTS / 3, "each step was the last of some run: {steps}");
 }
 
-/// How jobs meet in a transaction is up to the threads here, so a run has fewer or more syncs each time.
+/// Thread scheduling decides how writes are batched here, so the number of syncs varies between runs.
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_at_any_sync_of_a_thread() {
     let steps = lose_power_at_every_sync(DiskWriter::Thread).await;
-    assert!(steps as u64 >= ELEMENTS / 2, "{steps}");
+    assert!(steps as u64 >= REQUESTS / 2, "{steps}");
 }
 
-/// Returns after how many different steps the power went.
+/// Returns the number of distinct steps after which the power was cut.
 async fn lose_power_at_every_sync(writer: DiskWriter) -> usize {
     // The creation of the database is not part of this test: it is atomic by a rename.
-    let new = PowerDisk::default();
+    let new = SimulatedDisk::default();
     crate::raft::tests::make(new.database());
-    let whole = new.after_power_failure(Luck::Everything);
+    let whole = new.after_power_failure(SurvivingWrites::Everything);
     let mut acknowledged = Acknowledged::default();
     run(&mut start(&whole, writer.clone()).await.unwrap(), &mut acknowledged).await;
-    assert_eq!(acknowledged.done.len() as u64, ELEMENTS / 3, "the script runs to its end while there is power");
+    assert_eq!(acknowledged.done.len() as u64, REQUESTS / 3, "the script runs to its end while there is power");
     let syncs = whole.syncs();
     let mut steps = BTreeSet::new();
     for sync in 1..=syncs {
-        let disk = new.after_power_failure(Luck::Everything);
+        let disk = new.after_power_failure(SurvivingWrites::Everything);
         disk.fail_at(sync);
         let mut acknowledged = Acknowledged::default();
         if let Ok(mut node) = start(&disk, writer.clone()).await {
             run(&mut node, &mut acknowledged).await;
         }
         steps.insert((acknowledged.stored.len(), acknowledged.done.len()));
-        let parts = [Luck::Some(0), Luck::Some(1), Luck::Some(2), Luck::Torn(Half::First), Luck::Torn(Half::Second)];
-        for luck in [Luck::Nothing, Luck::Everything].into_iter().chain(parts) {
-            let found = disk.after_power_failure(luck);
+        let parts = [
+            SurvivingWrites::Some(0),
+            SurvivingWrites::Some(1),
+            SurvivingWrites::Some(2),
+            SurvivingWrites::Torn(Half::First),
+            SurvivingWrites::Torn(Half::Second),
+        ];
+        for surviving in [SurvivingWrites::Nothing, SurvivingWrites::Everything].into_iter().chain(parts) {
+            let found = disk.after_power_failure(surviving);
             check(
                 &found,
                 &acknowledged,
-                &format!("power lost at sync {sync} of {syncs}, {luck:?} of the rest written"),
+                &format!("power lost at sync {sync} of {syncs}, {surviving:?} of the rest written"),
             )
             .await;
         }
@@ -154,7 +163,7 @@ async fn lose_power_at_every_sync(writer: DiskWriter) -> usize {
 #[tokio::test]
 async fn a_disk_that_fails_is_never_answered_with_success() {
     for writer in [DiskWriter::Thread, DiskWriter::Inline] {
-        let disk = PowerDisk::default();
+        let disk = SimulatedDisk::default();
         let node = start(&disk, writer).await.unwrap();
         assert_eq!(node.store.propose(enqueue(1, "f"), WAIT).await, Ok(Reply::Done));
         disk.fail_at(1);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec};
 use slimfaas_model::problem::Problem;
 use tokio::sync::watch;
@@ -15,13 +15,17 @@ use super::seen_runs::SeenRuns;
 
 /// Executes runs. All requests are idempotent, since another gateway may repeat them.
 pub trait JobRunner: Send + Sync + 'static {
-    /// Jobs that are defined in the cluster.
+    /// Subscribes to the jobs that are defined in the cluster.
     fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>>;
 
-    /// The existing runs; `None` while they are unknown.
+    /// Subscribes to the existing runs, which are `None` until they are known.
     fn runs(&self) -> watch::Receiver<Option<Arc<SeenRuns>>>;
 
-    /// Why a run with this spec could never start.
+    /// Validates a run before it is queued.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if a run with this spec could never start.
     fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String>;
 
     /// Creates a run unless it exists. If the request may take effect late, after the run has ended elsewhere, the run
@@ -37,46 +41,60 @@ pub trait JobRunner: Send + Sync + 'static {
     /// Ends a run and removes it; returns once the deletion has started.
     fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>>;
 
-    /// The output of a run, with `follow` as it is written.
+    /// Opens the log of a run. With `follow`, the stream continues as the log grows.
     fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>>;
 }
 
+/// The job definitions found in a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterJobs {
     /// The list is complete.
     pub listed: bool,
+    /// Definitions by job id.
     pub jobs: BTreeMap<FunctionId, ClusterJob>,
 }
 
+/// A job definition found in a cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterJob {
+    /// Parsed definition.
     pub spec: Arc<JobSpec>,
     /// Parts of the definition that were ignored.
     pub problems: Vec<Problem>,
 }
 
-/// Determines the run's name in the cluster.
+/// The identity of a run, from which its name in the cluster is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunName {
-    pub id: RequestId,
+    /// Unique id of the run.
+    pub id: RunId,
+    /// Job that the run belongs to.
     pub job: FunctionId,
 }
 
+/// A run to create in the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunToStart {
+    /// Identity of the run.
     pub name: RunName,
+    /// Parameters with all defaults applied.
     pub spec: RunSpec,
+    /// Time at which the run was queued, in Unix milliseconds.
     pub queued_ms: u64,
+    /// Time at which the run was started, in Unix milliseconds.
     pub started_ms: u64,
 }
 
+/// The reason why an operation on a run failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JobError {
+    /// The run does not exist.
     #[error("no such run in the cluster")]
     Unknown,
-    /// A retry cannot succeed.
+    /// The cluster rejected the operation; a retry cannot succeed.
     #[error("rejected by the cluster: {0}")]
     Refused(String),
+    /// The cluster is unavailable; a retry may succeed.
     #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
@@ -95,7 +113,7 @@ impl From<JobError> for LogError {
 const SUFFIX_CHARACTERS: u32 = 12;
 
 impl RunName {
-    /// `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique per run.
+    /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique per run.
     pub fn text(&self) -> String {
         let job = self.job.name.replace('_', "-");
         // Names start with a letter or digit.
@@ -124,7 +142,7 @@ mod tests {
     #[test]
     fn names_are_stable_and_unique() {
         let name = |job: &str, id| RunName { id, job: FunctionId::new("demo", job) }.text();
-        let id = RequestId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
+        let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         assert_eq!(name("fib_1", id), name("fib-1", id));
         assert!(name("report", id).starts_with("report-slimfaas-job-"), "{}", name("report", id));
         assert!(name("_a_", id).starts_with("a--slimfaas-job-"));
@@ -134,7 +152,7 @@ mod tests {
             entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
             entropy
         };
-        let names: BTreeSet<String> = (0..10_000).map(|n| name("job", RequestId::new(1, entropy(n)))).collect();
+        let names: BTreeSet<String> = (0..10_000).map(|n| name("job", RunId::new(1, entropy(n)))).collect();
         assert_eq!(names.len(), 10_000);
     }
 }

@@ -1,5 +1,5 @@
-//! Streams the output of replicas and job runs. The control runtime reads it from the cluster, so that the traffic plane
-//! never waits.
+//! Streams the logs of replicas and job runs. The control runtime reads them, so that traffic threads never wait for
+//! the cluster.
 
 use std::pin::Pin;
 
@@ -10,43 +10,48 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::cluster::ClusterFuture;
-use crate::view::{Pod, PodState};
+use crate::pod::{Pod, PodState};
 
-/// Concurrent streams; each holds a connection to the cluster and a few chunks.
+/// Maximum concurrent streams; each holds a connection to the cluster and a few chunks.
 pub const STREAMS_MAX: usize = 64;
 
 /// Chunks that are buffered for a slow reader.
 const CHUNKS: usize = 8;
 
+/// A log, as a stream of byte chunks.
 pub type LogStream = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
-/// Which part of a function's output.
+/// The options of a request for a function's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaLog {
-    /// `None`: the replica that has most to say. One that fails goes before one that serves.
+    /// Name of the pod; `None` selects it with [`most_relevant_pod`].
     pub pod: Option<String>,
-    /// `None`: the only one, or the pod's default.
+    /// Name of the container; `None` selects the pod's default.
     pub container: Option<String>,
-    /// Of the container's run before the present one.
+    /// Reads the log of the previous container instance.
     pub previous: bool,
-    /// Goes on until the reader leaves.
+    /// Keeps streaming until the reader disconnects.
     pub follow: bool,
-    /// The last lines; `None`: all.
+    /// Number of trailing lines to read; `None` reads all.
     pub tail: Option<u32>,
 }
 
+/// The reason why a log cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    #[error("there is no such output")]
+    /// The requested log does not exist.
+    #[error("log not found")]
     Unknown,
+    /// The cluster rejected the request, or does not provide logs.
     #[error("rejected by the cluster: {0}")]
     Refused(String),
+    /// The cluster is unavailable, or too many streams are open.
     #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
 
-/// The pod whose output explains most: one that fails goes before one that starts, and that before one that serves.
-pub fn most_telling(pods: &[Pod]) -> Option<&Pod> {
+/// Selects the pod whose log is most useful for troubleshooting: failed before starting, and starting before ready.
+pub fn most_relevant_pod(pods: &[Pod]) -> Option<&Pod> {
     pods.iter().min_by_key(|pod| match pod.state {
         PodState::Failed(_) => 0,
         PodState::Starting => 1,
@@ -69,13 +74,18 @@ struct LogRequest {
 /// Reads the streams that [`LogReader`] requests.
 pub struct LogStreamer(mpsc::Receiver<LogRequest>);
 
+/// Creates a reader and the worker that serves it.
 pub fn channel() -> (LogReader, LogStreamer) {
     let (sender, wanted) = mpsc::channel(STREAMS_MAX);
     (LogReader(sender), LogStreamer(wanted))
 }
 
 impl LogReader {
-    /// Streams what `opening` opens. Dropping the receiver ends the stream.
+    /// Runs `opening` on the control runtime and streams its log. Dropping the receiver ends the stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `opening` fails, or if [`STREAMS_MAX`] streams are already open.
     pub async fn read(
         &self,
         opening: impl Future<Output = Result<LogStream, LogError>> + Send + 'static,
@@ -88,6 +98,7 @@ impl LogReader {
 }
 
 impl LogStreamer {
+    /// Serves log requests until the drain starts.
     pub async fn run(mut self, mut end: drain::Watch) {
         let mut streams = JoinSet::new();
         loop {

@@ -4,21 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunState;
 
-pub type SeenRuns = BTreeMap<RequestId, SeenRun>;
+/// The runs observed in a cluster, by id.
+pub type SeenRuns = BTreeMap<RunId, SeenRun>;
 
+/// The observed state of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeenRun {
+    /// Job that the run belongs to.
     pub job: FunctionId,
+    /// Current state in the cluster.
     pub state: RunState,
+    /// Time at which the run was queued, in Unix milliseconds.
     pub queued_ms: u64,
+    /// Time at which the run was started, in Unix milliseconds.
     pub started_ms: u64,
+    /// Retention after the run finishes, in milliseconds.
     pub ttl_ms: u64,
     /// The run is being deleted.
     pub is_leaving: bool,
-    /// The run is suspended until it is confirmed. Identifies this instance: a run that is created again after a
-    /// deletion has another value.
+    /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets another value.
     pub held: Option<Arc<str>>,
 }

@@ -1,4 +1,4 @@
-//! Metrics of what asynchronous calls wait for.
+//! Latency and attempt metrics of queued requests.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{Gauge, Metric, MetricFamily};
 use slimfaas_model::stats::AsyncStats;
 
-use super::{Stored, by_class, counter, counters, gauge, gauges, histogram, histograms, labelled, read};
+use super::{StoreMetricsSource, by_class, counter, counters, gauge, gauges, histogram, histograms, labelled, read};
 
 pub(super) struct AsyncCollector {
     pub(super) name: Desc,
     pub(super) stats: Arc<AsyncStats>,
-    pub(super) stored: Arc<dyn Stored>,
+    pub(super) stored: Arc<dyn StoreMetricsSource>,
 }
 
 impl Collector for AsyncCollector {
@@ -39,22 +39,22 @@ impl Collector for AsyncCollector {
         vec![
             histograms(
                 "slimfaas_async_store_duration_seconds",
-                "From the end of a request's body until it was on the disks of a majority.",
+                "Time from the end of a request's body until it was on the disks of a majority.",
                 one(&stats.stored),
             ),
             histograms(
                 "slimfaas_async_wait_duration_seconds",
-                "From when a request was stored to the start of its first attempt, where this node makes it.",
+                "Time from enqueuing a request to the start of its first attempt, if this gateway makes it.",
                 one(&stats.waited),
             ),
             histograms(
                 "slimfaas_async_attempt_duration_seconds",
-                "Attempts of this node to deliver, from start to end.",
+                "Duration of this gateway's delivery attempts.",
                 one(&stats.attempts),
             ),
             counters(
                 "slimfaas_async_attempts_total",
-                "Attempts of this node to deliver, by their end; `unsent` ones are made by another node and count as none.",
+                "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and use up no attempt.",
                 attempts.collect(),
             ),
             gauges(
@@ -64,7 +64,7 @@ impl Collector for AsyncCollector {
             ),
             gauges(
                 "slimfaas_store_lag_entries",
-                "Log entries that another node does not have yet, as the leader knows.",
+                "Log entries that a peer does not have yet, as seen by the leader.",
                 lags.collect(),
             ),
         ]

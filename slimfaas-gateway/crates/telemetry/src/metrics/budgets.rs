@@ -1,4 +1,4 @@
-//! Budgets of what clients can make grow, each by its name.
+//! Metrics of the budgets that clients share.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -7,7 +7,10 @@ use slimfaas_model::stats::BudgetState;
 use super::{Metrics, MetricsError, counter, counters, gauge, gauges, named};
 
 impl Metrics {
-    /// Shows a budget too; once for each name, which is in snake case.
+    /// Registers the metrics of a budget, whose name is in snake case.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or already registered.
     pub fn add_budget(
         &self,
         budget: &'static str,
@@ -33,8 +36,8 @@ impl<S: Fn() -> BudgetState + Send + Sync> Collector for BudgetCollector<S> {
         let labels = [("budget", self.budget)];
         let amount = |amount| vec![gauge(&labels, i64::try_from(amount).unwrap_or(i64::MAX))];
         vec![
-            gauges("slimfaas_budget_used", "What clients hold of a budget that they share.", amount(used)),
-            gauges("slimfaas_budget_limit", "The budget.", amount(limit)),
+            gauges("slimfaas_budget_used", "Amount of the budget that clients hold.", amount(used)),
+            gauges("slimfaas_budget_limit", "Size of the budget.", amount(limit)),
             counters(
                 "slimfaas_budget_refused_total",
                 "Requests for more that were refused: the budget was exhausted, and the client held most of it.",
@@ -42,7 +45,7 @@ impl<S: Fn() -> BudgetState + Send + Sync> Collector for BudgetCollector<S> {
             ),
             counters(
                 "slimfaas_budget_revoked_total",
-                "What was taken back from the client that held most of it, for another one.",
+                "Grants revoked from the client that held most of the budget, in favor of another one.",
                 vec![counter(&labels, revoked)],
             ),
         ]

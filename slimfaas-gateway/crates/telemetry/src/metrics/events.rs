@@ -1,4 +1,4 @@
-//! Events, by name and by what became of their deliveries.
+//! Metrics of events, by name and by delivery outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,10 @@ use super::{Metrics, MetricsError, counter, counters, gauge, gauges, histogram, 
 use crate::events::EventStats;
 
 impl Metrics {
-    /// Shows events too; once.
+    /// Registers the metrics of events; `files` reads the budget of their body files.
+    ///
+    /// # Errors
+    /// Fails if they are already registered.
     pub fn add_events(
         &self,
         stats: Arc<EventStats>,
@@ -51,12 +54,12 @@ impl Collector for EventCollector {
             ),
             histograms(
                 "slimfaas_event_delivery_duration_seconds",
-                "From an event's whole body to the end of a delivery, waiting and all attempts included.",
+                "Time from receiving an event's body to the end of a delivery, including waits and all attempts.",
                 vec![histogram(&[], &stats.deliveries)],
             ),
             counters(
                 "slimfaas_event_retries_total",
-                "Further attempts of deliveries.",
+                "Retries of event deliveries.",
                 vec![counter(&[], read(&stats.retries))],
             ),
             gauges(

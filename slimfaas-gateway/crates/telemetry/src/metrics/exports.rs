@@ -6,10 +6,13 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
 use super::{Metrics, MetricsError, counter, counters, named};
-use crate::otlp::stats::{DropReason, ExportStats, Signal};
+use crate::export_stats::{DropReason, ExportStats, Signal};
 
 impl Metrics {
-    /// To be called once, if anything is exported.
+    /// Registers the metrics of the OTLP export.
+    ///
+    /// # Errors
+    /// Fails if they are already registered.
     pub fn add_exports(&self, stats: &Arc<ExportStats>) -> Result<(), MetricsError> {
         self.add(ExportCollector { name: named("slimfaas_telemetry")?, stats: Arc::clone(stats) })
     }

@@ -10,7 +10,10 @@ use super::{Metrics, MetricsError, gauge, gauges, named};
 type Bytes = Arc<dyn Fn() -> usize + Send + Sync>;
 
 impl Metrics {
-    /// Adds the metric of the history; to be called once.
+    /// Registers the gauge of the history's memory, in bytes.
+    ///
+    /// # Errors
+    /// Fails if it is already registered.
     pub fn add_history(&self, bytes: impl Fn() -> usize + Send + Sync + 'static) -> Result<(), MetricsError> {
         self.add(HistoryCollector { name: named("slimfaas_history")?, bytes: Arc::new(bytes) })
     }

@@ -1,4 +1,4 @@
-//! Whether the kernel identifies callers, evaluated at each scrape.
+//! A gauge of whether the kernel identifies callers, evaluated at each scrape.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -6,7 +6,10 @@ use prometheus::proto::MetricFamily;
 use super::{Metrics, MetricsError, gauge, gauges, named};
 
 impl Metrics {
-    /// Exports whether the kernel identifies callers. Call it at most once, on platforms that support it.
+    /// Registers the gauge of whether the kernel identifies callers; call it on platforms that support this.
+    ///
+    /// # Errors
+    /// Fails if it is already registered.
     pub fn add_identity(&self, is_available: fn() -> bool) -> Result<(), MetricsError> {
         self.add(IdentityCollector { name: named("slimfaas_identity")?, is_available })
     }
@@ -24,7 +27,7 @@ impl Collector for IdentityCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let help =
-            "1: the kernel of this node says who calls; 0: callers are known by address, since no agent is here.";
+            "1 if the kernel identifies callers; 0 if this node has no agent and they are identified by address.";
         vec![gauges("slimfaas_caller_kernel", help, vec![gauge(&[], i64::from((self.is_available)()))])]
     }
 }

@@ -42,7 +42,7 @@ impl Collector for TriggerCollector {
             family("slimfaas_scaler_trigger_value", "The result of the trigger's query.", MetricType::GAUGE, values),
             family(
                 "slimfaas_scaler_trigger_desired_replicas",
-                "What all triggers of the function ask for, within the limits of their policies.",
+                "Replicas that the function's triggers ask for, within the limits of their policies.",
                 MetricType::GAUGE,
                 replicas,
             ),

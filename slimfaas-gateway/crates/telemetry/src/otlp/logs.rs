@@ -1,4 +1,4 @@
-//! Takes log lines on their way to standard error, for export.
+//! Captures log lines for export.
 
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,17 +11,17 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use super::outbox::Outbox;
-use super::{attribute, text};
+use super::{LOG_TARGET, attribute, text};
+use crate::outbox::Outbox;
 
-/// Lines that the exporter has not taken yet.
+/// Maximum number of lines that wait for the exporter.
 const LINES_MAX: usize = 2048;
 
 /// Longest text of a field.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// Parts of the process that work for the exporter: exporting their lines would cause further ones.
-const OWN_TARGETS: [&str; 5] = ["crate::otlp", "h2", "hyper", "rustls", "tower"];
+/// Log targets that the export itself uses: exporting their lines would cause a feedback loop.
+const OWN_TARGETS: [&str; 5] = [LOG_TARGET, "h2", "hyper", "rustls", "tower"];
 
 /// The log belongs to the process, also if there are several gateways in it.
 static LINES: Outbox<LogRecord> = Outbox::new(LINES_MAX);
@@ -38,7 +38,7 @@ pub(super) fn take_lost() -> u64 {
     LOST.swap(0, Ordering::Relaxed)
 }
 
-/// Copies log lines.
+/// A `tracing` layer that copies log lines for the exporter.
 pub(crate) struct ExportLayer;
 
 impl<S: Subscriber> Layer<S> for ExportLayer {
@@ -93,7 +93,7 @@ impl Fields<'_> {
 
 impl Visit for Fields<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let mut text = ShortText(String::new());
+        let mut text = TruncatedText(String::new());
         // An error means that the text is full.
         let _is_whole = write!(text, "{value:?}").is_ok();
         self.add(field, Value::StringValue(text.0));
@@ -121,10 +121,10 @@ impl Visit for Fields<'_> {
     }
 }
 
-/// A text that takes no more than the limit.
-struct ShortText(String);
+/// A string that is truncated at [`TEXT_BYTES_MAX`].
+struct TruncatedText(String);
 
-impl fmt::Write for ShortText {
+impl fmt::Write for TruncatedText {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         let room = TEXT_BYTES_MAX - self.0.len();
         let kept = &text[..text.floor_char_boundary(room)];
@@ -133,7 +133,7 @@ impl fmt::Write for ShortText {
     }
 }
 
-/// The bytes of an id in hexadecimal digits; empty if it is none.
+/// Decodes a hexadecimal id; returns no bytes if it is invalid.
 fn bytes_of(id: &str) -> Vec<u8> {
     let pairs = id.as_bytes().chunks(2);
     let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
@@ -154,7 +154,7 @@ mod tests {
             tracing::warn!(target: "access", span_id = %id, status = 503_u16, reason = "wake-timeout", "rejected a request");
             tracing::warn!(target: "hyper::proto", "not exported");
             tracing::warn!(target: "hyper_util::client", "not exported");
-            tracing::error!(target: "crate::otlp::send", "not exported");
+            tracing::error!("not exported: the default target is a module of the exporter");
             tracing::info!(target: "hyperactive", text = "é".repeat(TEXT_BYTES_MAX), "exported");
         });
         let lines = LINES.take();

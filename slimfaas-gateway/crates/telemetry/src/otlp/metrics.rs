@@ -11,23 +11,23 @@ use prometheus::proto::{Metric as Series, MetricFamily, MetricType};
 use super::text;
 
 /// Metrics that are sent a second time, under the names of OpenTelemetry's semantic conventions.
-const CONVENTIONS: &[(&str, &str, &str, Part)] = &[
-    ("http_request_duration_seconds", "http.server.request.duration", "s", Part::Whole),
-    ("http_requests_in_progress", "http.server.active_requests", "{request}", Part::Whole),
-    ("slimfaas_function_requests_total", "faas.invocations", "{invocation}", Part::Whole),
-    ("slimfaas_function_cold_start_duration_seconds", "faas.init_duration", "s", Part::Whole),
-    ("slimfaas_function_cold_start_duration_seconds", "faas.coldstarts", "{coldstart}", Part::Count),
+const CONVENTIONS: &[(&str, &str, &str, MetricPart)] = &[
+    ("http_request_duration_seconds", "http.server.request.duration", "s", MetricPart::Whole),
+    ("http_requests_in_progress", "http.server.active_requests", "{request}", MetricPart::Whole),
+    ("slimfaas_function_requests_total", "faas.invocations", "{invocation}", MetricPart::Whole),
+    ("slimfaas_function_cold_start_duration_seconds", "faas.init_duration", "s", MetricPart::Whole),
+    ("slimfaas_function_cold_start_duration_seconds", "faas.coldstarts", "{coldstart}", MetricPart::Count),
 ];
 
-/// What of a metric is sent.
+/// The part of a metric that is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum MetricPart {
     Whole,
     /// The number of a histogram's observations.
     Count,
 }
 
-/// Nanoseconds since 1970: when the counters were zero, and when they were read.
+/// The times at which the counters were zero and at which they were read, in Unix nanoseconds.
 #[derive(Clone, Copy)]
 pub(super) struct Period {
     pub(super) started: u64,
@@ -35,7 +35,7 @@ pub(super) struct Period {
 }
 
 pub(super) fn convert(families: &[MetricFamily], period: Period) -> Vec<Metric> {
-    let own = families.iter().map(|family| metric(family, family.name(), "", Part::Whole, period));
+    let own = families.iter().map(|family| metric(family, family.name(), "", MetricPart::Whole, period));
     let further = CONVENTIONS.iter().filter_map(|(source, name, unit, part)| {
         let family = families.iter().find(|family| family.name() == *source)?;
         Some(metric(family, name, unit, *part, period))
@@ -53,7 +53,7 @@ pub(super) fn count(metrics: &[Metric]) -> u64 {
     metrics.iter().map(|metric| points(metric) as u64).sum()
 }
 
-fn metric(family: &MetricFamily, name: &str, unit: &str, part: Part, period: Period) -> Metric {
+fn metric(family: &MetricFamily, name: &str, unit: &str, part: MetricPart, period: Period) -> Metric {
     let cumulative = AggregationTemporality::Cumulative.into();
     let series = family.get_metric();
     let sum = |value: fn(&Series) -> f64| Sum {
@@ -62,8 +62,8 @@ fn metric(family: &MetricFamily, name: &str, unit: &str, part: Part, period: Per
         is_monotonic: true,
     };
     let data = match (family.get_field_type(), part) {
-        (MetricType::HISTOGRAM, Part::Count) => Data::Sum(sum(observations)),
-        (MetricType::HISTOGRAM, Part::Whole) => Data::Histogram(Histogram {
+        (MetricType::HISTOGRAM, MetricPart::Count) => Data::Sum(sum(observations)),
+        (MetricType::HISTOGRAM, MetricPart::Whole) => Data::Histogram(Histogram {
             data_points: series.iter().map(|series| histogram(series, period)).collect(),
             aggregation_temporality: cumulative,
         }),
@@ -96,7 +96,7 @@ fn point(series: &Series, value: f64, period: Period) -> NumberDataPoint {
     }
 }
 
-/// Prometheus counts everything below a bound, OTLP what is between two.
+/// Converts Prometheus's cumulative buckets to OTLP's counts per bucket.
 fn histogram(series: &Series, period: Period) -> HistogramDataPoint {
     let histogram = series.get_histogram();
     let count = histogram.get_sample_count();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::stats::{DropReason, ExportStats, Signal};
+use crate::export_stats::{DropReason, ExportStats, Signal};
 
 /// One message to the collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) struct OtlpMessage {
 }
 
 /// The messages of one signal, oldest first. Beyond the limit, the oldest are dropped.
-pub(super) struct Pending {
+pub(super) struct ExportQueue {
     pub(super) signal: Signal,
     bytes_max: usize,
     stats: Arc<ExportStats>,
@@ -33,7 +33,7 @@ struct PendingState {
     is_closed: bool,
 }
 
-impl Pending {
+impl ExportQueue {
     pub(super) fn new(signal: Signal, bytes_max: usize, stats: &Arc<ExportStats>) -> Self {
         Self { signal, bytes_max, stats: Arc::clone(stats), state: Mutex::default(), changed: Notify::new() }
     }
@@ -51,7 +51,7 @@ impl Pending {
         self.changed.notify_one();
     }
 
-    /// Returns a batch that could not be sent; it is the oldest.
+    /// Requeues a batch that could not be sent, as the oldest.
     pub(super) fn put_back(&self, batch: OtlpMessage) {
         let mut state = self.state.lock();
         if state.bytes + batch.body.len() > self.bytes_max {
@@ -62,7 +62,7 @@ impl Pending {
         }
     }
 
-    /// Nothing more will be pushed.
+    /// Signals that nothing more will be pushed.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
         self.changed.notify_one();
@@ -97,7 +97,7 @@ mod tests {
     #[tokio::test]
     async fn drops_the_oldest_beyond_the_limit_and_counts_them() {
         let stats = Arc::default();
-        let pending = Pending::new(Signal::Traces, 100, &stats);
+        let pending = ExportQueue::new(Signal::Traces, 100, &stats);
         let dropped = || stats.dropped(Signal::Traces, DropReason::Unreachable);
         let kept = || pending.state.lock().batches.iter().map(|batch| batch.items).sum::<u64>();
         for items in 1..=4 {

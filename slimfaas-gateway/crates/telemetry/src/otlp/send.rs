@@ -10,14 +10,14 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message as _;
 use slimfaas_config::otlp::{OtlpProtocol, OtlpTarget};
-use slimfaas_runtime::net::https::{self, Authorities, AuthorityError, HttpsClient};
+use slimfaas_runtime::net::https::{self, HttpsClient, TrustRoots, TrustRootsError};
 
-use super::stats::Signal;
+use crate::export_stats::Signal;
 
 const GRPC_STATUS: &str = "grpc-status";
 const GRPC_MESSAGE: &str = "grpc-message";
 
-/// Before the message of gRPC: no compression, and the length.
+/// Size of the prefix of a gRPC message: the compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Largest response that is read.
@@ -35,7 +35,7 @@ pub(super) struct Collector {
     timeout: Duration,
 }
 
-/// Why a message was not accepted.
+/// The reason why a message was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SendFailure {
     /// Another attempt may succeed, after this time if the collector names one.
@@ -49,10 +49,22 @@ pub(super) enum SendFailure {
 /// A target that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
+    /// The configured CA certificate file is unreadable or invalid.
     #[error("cannot read certificates from {file}: {reason}")]
-    Certificate { file: String, reason: String },
-    #[error("found no certificates of authorities for {url}: {source} (set OTEL_EXPORTER_OTLP_CERTIFICATE)")]
-    NoAuthorities { url: Uri, source: std::io::Error },
+    Certificate {
+        /// Path of the file.
+        file: String,
+        /// Description of the failure.
+        reason: String,
+    },
+    /// The system has no CA certificates.
+    #[error("found no CA certificates for {url}: {source} (set OTEL_EXPORTER_OTLP_CERTIFICATE)")]
+    NoAuthorities {
+        /// URL of the collector.
+        url: Uri,
+        /// The underlying error.
+        source: std::io::Error,
+    },
 }
 
 impl Collector {
@@ -82,7 +94,7 @@ impl Collector {
         &self.url
     }
 
-    /// Returns the number of items that the collector rejected.
+    /// Sends a message; returns the number of items that the collector rejected.
     pub(super) async fn send(&self, message: &Bytes) -> Result<u64, SendFailure> {
         let retry = |reason: String| SendFailure::Retry { reason, after: None };
         let exchange = async {
@@ -121,9 +133,9 @@ impl Collector {
 }
 
 /// The body, and the trailers.
-type Answer = (Bytes, Option<HeaderMap>);
+type BodyAndTrailers = (Bytes, Option<HeaderMap>);
 
-fn http_result(response: &Response<Answer>) -> Result<u64, SendFailure> {
+fn http_result(response: &Response<BodyAndTrailers>) -> Result<u64, SendFailure> {
     let (status, (body, _)) = (response.status(), response.body());
     match status {
         status if status.is_success() => Ok(rejected(body)),
@@ -140,7 +152,7 @@ fn http_result(response: &Response<Answer>) -> Result<u64, SendFailure> {
 }
 
 /// The status is in the trailers, or in the headers if there is no message.
-fn grpc_result(response: &Response<Answer>) -> Result<u64, SendFailure> {
+fn grpc_result(response: &Response<BodyAndTrailers>) -> Result<u64, SendFailure> {
     let (body, trailers) = response.body();
     let find = |name| trailers.as_ref().and_then(|trailers| trailers.get(name)).or(response.headers().get(name));
     let code = find(GRPC_STATUS).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
@@ -158,7 +170,7 @@ fn grpc_result(response: &Response<Answer>) -> Result<u64, SendFailure> {
     }
 }
 
-/// The responses of all signals have the number of rejected items at the same place.
+/// Reads the number of rejected items, which is the same protobuf field for all signals.
 fn rejected(body: &[u8]) -> u64 {
     let partial = ExportTraceServiceResponse::decode(body).ok().and_then(|response| response.partial_success);
     partial.map_or(0, |partial| u64::try_from(partial.rejected_spans).unwrap_or(0))
@@ -174,19 +186,19 @@ fn service(signal: Signal) -> &'static str {
 
 fn client(target: &OtlpTarget, is_grpc: bool) -> Result<HttpsClient<Full<Bytes>>, TargetError> {
     let authorities = match &target.certificate {
-        Some(file) => Authorities::In(file),
-        None if target.url.scheme_str() == Some("https") => Authorities::Known,
-        None => Authorities::None,
+        Some(file) => TrustRoots::File(file),
+        None if target.url.scheme_str() == Some("https") => TrustRoots::System,
+        None => TrustRoots::None,
     };
     https::client(authorities, is_grpc).map_err(|error| match (error, &target.certificate) {
-        (AuthorityError::Machine(source), _) => TargetError::NoAuthorities { url: target.url.clone(), source },
-        (AuthorityError::File(reason), file) => {
+        (TrustRootsError::System(source), _) => TargetError::NoAuthorities { url: target.url.clone(), source },
+        (TrustRootsError::File(reason), file) => {
             TargetError::Certificate { file: file.clone().unwrap_or_default().display().to_string(), reason }
         }
     })
 }
 
-/// An error with its causes: that of hyper's client says nothing by itself.
+/// Formats an error with its sources, since those of hyper's client are uninformative alone.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -202,7 +214,11 @@ fn causes(error: &dyn std::error::Error) -> String {
 mod tests {
     use super::*;
 
-    fn response(status: u16, headers: &[(&'static str, &'static str)], trailers: Option<&str>) -> Response<Answer> {
+    fn response(
+        status: u16,
+        headers: &[(&'static str, &'static str)],
+        trailers: Option<&str>,
+    ) -> Response<BodyAndTrailers> {
         let trailers = trailers
             .map(|code| HeaderMap::from_iter([(HeaderName::from_static(GRPC_STATUS), code.parse().expect("a value"))]));
         let mut response = Response::new((Bytes::new(), trailers));
@@ -214,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_what_may_succeed_later() {
+    fn classifies_retryable_responses() {
         let after = |result| match result {
             Err(SendFailure::Retry { after, .. }) => Some(after.map_or(0, |after: Duration| after.as_secs())),
             Ok(_) | Err(SendFailure::Rejected(_)) => None,

@@ -1,4 +1,4 @@
-//! Writes spans in their binary form. The structures of `opentelemetry_proto` would need forty allocations for each request,
+//! Encodes spans as protobuf. The structures of `opentelemetry_proto` would need forty allocations for each request,
 //! and take three times as long.
 
 use std::fmt::{Display, Write as _};
@@ -42,7 +42,7 @@ mod field {
     pub(super) const STATUS_CODE: u32 = 3;
 }
 
-/// Flags of a span: sampled, with a known place of its parent.
+/// Flags of a span: it is sampled, and it is known whether its parent is remote.
 const SAMPLED: u32 = 0x101;
 const PARENT_IS_REMOTE: u32 = 0x200;
 
@@ -62,7 +62,7 @@ pub(super) struct SpanHead<'a> {
     pub(super) id: SpanId,
     pub(super) parent: Option<SpanId>,
     pub(super) kind: SpanKind,
-    /// In nanoseconds since 1970.
+    /// Start and end, in Unix nanoseconds.
     pub(super) times: (u64, u64),
 }
 
@@ -70,7 +70,7 @@ pub(super) struct SpanHead<'a> {
 pub(super) struct SpanWriter<'a>(&'a mut SpanBatch);
 
 impl SpanBatch {
-    /// `name`: its parts.
+    /// Begins a span whose name is the concatenation of `name`.
     pub(super) fn begin(&mut self, head: &SpanHead<'_>, name: &[&str]) -> SpanWriter<'_> {
         let out = &mut self.span;
         bytes(field::TRACE_ID, &head.context.trace.0.get().to_be_bytes(), out);

@@ -12,10 +12,10 @@ use slimfaas_table::view::Endpoint;
 
 use super::span_batch::{SpanBatch, SpanHead, SpanWriter};
 use crate::trace::SpanId;
-use crate::tracer::{Attempt, AttemptResult, Ended, EndedDelivery, EndedRequest, SentMessage, new_span};
+use crate::tracer::{Attempt, AttemptResult, Ended, EndedDelivery, EndedRequest, SentMessage, new_span, traced_phases};
 use crate::traffic::METHODS;
 
-/// The first segments of the gateway's paths. Others are invented by clients, and no names of spans.
+/// The first segments of the gateway's paths. Others are chosen by clients, and never become span names.
 const ROUTES: [&str; 14] = [
     "function",
     "async-function",
@@ -38,19 +38,6 @@ pub(super) fn build(ended: &Ended, spans: &mut SpanBatch) {
         Ended::Request(request) => build_request(request, spans),
         Ended::Delivery(delivery) => build_delivery(delivery, spans),
     }
-}
-
-/// The number of spans that `build` makes.
-pub(crate) fn count(ended: &Ended) -> u64 {
-    let Ended::Request(EndedRequest { trace, .. }) = ended else { return 1 };
-    let wake = trace.cold_start.as_ref().map_or(0, |(_, receipt)| 1 + parts(receipt).count());
-    let attempts = trace.first_attempt.iter().chain(&trace.further_attempts);
-    let attempts: usize = attempts.map(|attempt| 1 + usize::from(attempt.queued.is_some())).sum();
-    (1 + wake + attempts + usize::from(trace.sent.is_some())) as u64
-}
-
-fn parts(receipt: &ColdStart) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
-    receipt.parts().filter(|(_, time)| !time.is_zero())
 }
 
 fn build_request(request: &EndedRequest, spans: &mut SpanBatch) {
@@ -104,13 +91,13 @@ fn build_server(request: &EndedRequest, spans: &mut SpanBatch) {
     }
 }
 
-/// A wait for a replica, and its parts.
+/// Builds the span of a cold start, and one for each of its phases.
 fn build_wake(request: &EndedRequest, ready: Instant, receipt: &ColdStart, spans: &mut SpanBatch) {
     let total: Duration = receipt.parts().map(|(_, time)| time).sum();
     let mut reached = ready.checked_sub(total).unwrap_or(ready);
     let name = ["wake ", function_of(request).unwrap_or_default()];
     let wake = add_step(request, &name, request.trace.context.span, (reached, ready), spans);
-    for (name, time) in parts(receipt) {
+    for (name, time) in traced_phases(receipt) {
         let from = reached;
         reached += time;
         add_step(request, &[name], wake, (from, reached), spans);
@@ -194,7 +181,7 @@ fn build_delivery(delivery: &EndedDelivery, spans: &mut SpanBatch) {
     add_result(&mut span, delivery.result, 500);
 }
 
-/// Statuses from `error_from` on are errors: for a client also those that blame it.
+/// Records the result. Statuses from `error_from` on are errors, which includes 4xx for client spans.
 fn add_result(span: &mut SpanWriter<'_>, result: AttemptResult, error_from: u16) {
     match result {
         // A run of a job has none.
@@ -234,13 +221,13 @@ fn add_replica(span: &mut SpanWriter<'_>, endpoint: &Endpoint) {
     span.number("server.port", port.into());
 }
 
-/// Clients can invent methods.
+/// Returns the method's name, or `_OTHER` for an unknown one, to bound the cardinality.
 fn method(method: &Method) -> &str {
     let name = method.as_str();
     if METHODS.contains(&name) { name } else { "_OTHER" }
 }
 
-/// `/function/catalog`, if the function exists; else the first segment, if the gateway has such a route. Else nothing.
+/// Returns the route: `/function/catalog` if the function exists, else a known first segment, else nothing.
 fn route(path: &str, is_function: bool) -> &str {
     let mut slashes = path.match_indices('/').map(|(at, _)| at).skip(1);
     let (first, second) = (slashes.next().unwrap_or(path.len()), slashes.next().unwrap_or(path.len()));

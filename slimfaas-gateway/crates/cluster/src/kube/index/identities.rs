@@ -1,4 +1,4 @@
-//! The workloads whose pods the kernel is to know, and the ports of theirs that it is to guard. Pure.
+//! Derives the workloads that the kernel identifies and the ports that it guards. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use slimfaas_model::visibility::{DirectAccess, PathRule, Trust, Visibility};
 use super::{Index, Tracked};
 use crate::kube::pod::{PodFacts, PodOwner};
 
-/// What of the gateway's own installation counts for identities.
-pub(in crate::kube) struct Own<'a> {
+/// The parts of the gateway's own installation that affect identities.
+pub(crate) struct Installation<'a> {
     /// The workload that runs the gateway, once its pod has been seen.
-    pub(in crate::kube) workload: Option<&'a PodOwner>,
-    pub(in crate::kube) namespace: &'a str,
-    pub(in crate::kube) peer_port: u16,
+    pub(crate) workload: Option<&'a PodOwner>,
+    pub(crate) namespace: &'a str,
+    pub(crate) peer_port: u16,
     /// The DaemonSet of the agents, in the gateway's namespace.
-    pub(in crate::kube) agent: &'a str,
+    pub(crate) agent: &'a str,
 }
 
 impl Index {
-    /// Every workload that may have pods, in a stable order.
-    pub(in crate::kube) fn identified(&self, own: &Own<'_>) -> Vec<IdentityWorkload> {
+    /// Returns every workload that may have pods, in a stable order.
+    pub(crate) fn identified(&self, own: &Installation<'_>) -> Vec<IdentityWorkload> {
         let mut found: BTreeMap<(FunctionId, Arc<str>), IdentityWorkload> = BTreeMap::new();
         let named = self.workloads.values().map(|tracked| self.of_workload(tracked, own));
         let others = self.pods.values().filter_map(|pod| self.of_other_pod(&pod.facts, own));
@@ -35,7 +35,7 @@ impl Index {
         found.into_values().collect()
     }
 
-    fn of_workload(&self, Tracked { workload, parsed }: &Tracked, own: &Own<'_>) -> IdentityWorkload {
+    fn of_workload(&self, Tracked { workload, parsed }: &Tracked, own: &Installation<'_>) -> IdentityWorkload {
         let is_gateway = own.workload == Some(&workload.as_owner());
         let spec = parsed.as_ref().map(|parsed| &parsed.spec);
         let trust = spec.map_or(Trust::Trusted, |spec| spec.trust);
@@ -44,7 +44,7 @@ impl Index {
             guarded.insert(own.peer_port, GuardFlags::PEER_PORT);
         } else if let Some(flags) = spec.and_then(|spec| guard(spec)) {
             let serving = workload.function.as_ref().and_then(|function| function.serving.as_ref());
-            // Also the probe's, which pods serve on where nothing listens on the declared one.
+            // Includes the probe's port, which is the fallback if nothing listens on the declared one.
             let ports = serving.into_iter().flat_map(|serving| serving.ports.iter().copied().chain(serving.undeclared));
             guarded.extend(ports.map(|port| (port, flags)));
         }
@@ -65,14 +65,14 @@ impl Index {
         }
     }
 
-    /// Of a pod that no Deployment or StatefulSet that is known has made.
-    fn of_other_pod(&self, pod: &PodFacts, own: &Own<'_>) -> Option<IdentityWorkload> {
+    /// Returns the identity of a pod that belongs to no known Deployment or StatefulSet.
+    fn of_other_pod(&self, pod: &PodFacts, own: &Installation<'_>) -> Option<IdentityWorkload> {
         if self.workload_of(pod).is_some() {
             return None;
         }
         let PodOwner { namespace, kind, name } = pod.owner.clone();
         if &*kind == WorkloadKind::Deployment.as_str() {
-            // It is on its way here, or has gone.
+            // The watch has not reported the Deployment yet, or it was deleted.
             return None;
         }
         let id = FunctionId { namespace, name };
@@ -97,7 +97,7 @@ impl Index {
     }
 }
 
-/// How a function's ports are guarded: if all its paths are private, callers outside may not bypass the gateway either.
+/// Returns the guard of a function's ports. If all its paths are private, external callers may not bypass the gateway.
 fn guard(spec: &FunctionSpec) -> Option<GuardFlags> {
     let is_public = |rule: &PathRule| rule.visibility == Visibility::Public;
     match spec.direct_access {

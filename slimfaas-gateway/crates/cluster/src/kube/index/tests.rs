@@ -78,8 +78,8 @@ fn states(index: &Index, name: &str) -> Vec<PodState> {
     index.report(&id(name)).expect("a function").pods.into_iter().map(|pod| pod.state).collect()
 }
 
-const LISTENS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: false };
-const ANSWERS: ReadinessProbe = ReadinessProbe { instance: 0, port: 5000, answers: true };
+const LISTENS: ProbeResult = ProbeResult { instance: 0, port: 5000, passed: false };
+const PASSED: ProbeResult = ProbeResult { instance: 0, port: 5000, passed: true };
 
 #[test]
 fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
@@ -104,40 +104,40 @@ fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
 }
 
 #[test]
-fn a_pod_serves_before_kubernetes_says_so_and_never_after_it_says_no() {
+fn own_probe_counts_only_until_kubernetes_reports_readiness() {
     let mut index = index();
     let set = ("StatefulSet", "s1", "fib");
     index.put_workload(workload(WorkloadKind::StatefulSet, "s1", "fib", 0, json!({"SlimFaas/Function": "true"})));
     let at = |ready| pod("a", set, "10.0.0.1", ready);
     index.put_pod(at(false));
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
-    index.put_proof(&uid("a"), LISTENS);
+    index.put_probe_result(&uid("a"), LISTENS);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
-    assert_eq!(index.to_prove(&id("fib")).len(), 1);
-    index.put_proof(&uid("a"), ANSWERS);
+    assert_eq!(index.probe_targets(&id("fib")).len(), 1);
+    index.put_probe_result(&uid("a"), PASSED);
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert!(index.to_prove(&id("fib")).is_empty());
+    assert!(index.probe_targets(&id("fib")).is_empty());
     let pod = &index.report(&id("fib")).expect("a function").pods[0];
     assert_eq!(pod.address, Some(Address::Socket("10.0.0.1:5000".parse().unwrap())));
     index.put_pod(at(true));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    // From now on Kubernetes' word counts alone.
+    // From now on only the readiness that Kubernetes reports counts.
     index.put_pod(at(false));
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
     index.put_pod(at(true));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    // Another instance of the container is another matter.
+    // A restarted container must be probed again.
     let mut restarted = at(false);
     restarted.instance = 1;
     index.put_pod(restarted);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
-    assert_eq!(index.put_proof(&uid("a"), ANSWERS), Affected::default());
-    index.put_proof(&uid("a"), ReadinessProbe { instance: 1, ..ANSWERS });
+    assert_eq!(index.put_probe_result(&uid("a"), PASSED), Affected::default());
+    index.put_probe_result(&uid("a"), ProbeResult { instance: 1, ..PASSED });
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
 }
 
 #[test]
-fn a_ready_pod_without_a_listener_gets_nothing() {
+fn pod_without_a_listener_is_not_ready() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     // Kubernetes calls it ready, since it has no probe.
@@ -145,7 +145,7 @@ fn a_ready_pod_without_a_listener_gets_nothing() {
     unprobed.serving.readiness = ReadinessCheck::Tcp { port: 5000 };
     index.put_pod(unprobed);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
-    index.put_proof(&uid("a"), LISTENS);
+    index.put_probe_result(&uid("a"), LISTENS);
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
     let mut ending = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
     ending.stage = Stage::Terminating;
@@ -153,14 +153,14 @@ fn a_ready_pod_without_a_listener_gets_nothing() {
     assert_eq!(states(&index, "fib"), [PodState::Terminating]);
 }
 
-/// It may be frozen, and would be thawed.
+/// A probe would thaw the pod if it is frozen.
 #[test]
 fn a_pod_that_answers_the_kubelet_is_not_probed() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert!(index.to_prove(&id("fib")).is_empty());
+    assert!(index.probe_targets(&id("fib")).is_empty());
 }
 
 #[test]
@@ -173,8 +173,8 @@ fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
     opaque.serving.readiness = ReadinessCheck::Opaque;
     index.put_pod(gated);
     index.put_pod(opaque.clone());
-    index.put_proof(&uid("a"), ANSWERS);
-    index.put_proof(&uid("b"), LISTENS);
+    index.put_probe_result(&uid("a"), PASSED);
+    index.put_probe_result(&uid("b"), LISTENS);
     assert_eq!(states(&index, "fib"), [PodState::Starting, PodState::Starting]);
     opaque.ready = true;
     index.put_pod(opaque);
@@ -182,11 +182,11 @@ fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
 }
 
 #[test]
-fn a_wrong_port_is_replaced_and_said() {
+fn replaces_and_reports_a_wrong_port() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
-    index.put_proof(&uid("a"), ReadinessProbe { port: 5001, ..ANSWERS });
+    index.put_probe_result(&uid("a"), ProbeResult { port: 5001, ..PASSED });
     let report = index.report(&id("fib")).expect("a function");
     assert_eq!(report.pods[0].address, Some(Address::Socket("10.0.0.1:5001".parse().unwrap())));
     assert_eq!(
@@ -207,7 +207,7 @@ fn bad_annotations_keep_the_last_good_value() {
     index.put_workload(with("two"));
     let report = index.report(&id("fib")).expect("a function");
     assert_eq!((report.spec.replicas_min, report.problems.len()), (2, 1));
-    // The same again does not forget it.
+    // A second update with the same invalid value keeps the last good one too.
     let mut scaled = with("two");
     scaled.replicas_requested = 5;
     index.put_workload(scaled);
@@ -215,7 +215,7 @@ fn bad_annotations_keep_the_last_good_value() {
 }
 
 #[test]
-fn of_two_workloads_with_one_name_the_older_is_the_function() {
+fn older_workload_wins_a_name_conflict() {
     let mut index = index();
     let annotations = json!({"SlimFaas/Function": "true"});
     index.put_workload(workload(WorkloadKind::StatefulSet, "young", "fib", 9, annotations.clone()));
@@ -272,7 +272,7 @@ fn callers_are_known_by_the_exact_address_of_their_pod() {
     check(&index, "10.0.0.3", Some(Caller::Gateway));
     check(&index, "10.0.0.4", of("logger", Trust::Trusted));
     check(&index, "10.0.0.5", None);
-    // An address that two pods claim proves nothing, until one of them has ended.
+    // An address that two pods share identifies neither, until one of them has ended.
     let mut reused = pod("b", ("ReplicaSet", "rs", "fib-1"), "10.0.0.4", true);
     index.put_pod(reused.clone());
     check(&index, "10.0.0.4", None);
@@ -302,7 +302,7 @@ fn only_a_scale_down_excludes_a_gateway_of_a_stateful_set() {
     assert_eq!(excluded(&index), [false, false, false]);
     put_set(&mut index, 1);
     assert_eq!(excluded(&index), [false, true, true]);
-    // All end, and may all come back.
+    // Scaled to zero, all pods may come back.
     put_set(&mut index, 0);
     assert_eq!(excluded(&index), [false, false, false]);
     put_set(&mut index, 2);

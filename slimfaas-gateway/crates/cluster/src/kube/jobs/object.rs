@@ -21,9 +21,9 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_table::cluster::jobs::{ClusterJob, RunToStart};
 
-/// Labels of the original SlimFaas, on the Job and its pods.
+/// Labels that SlimFaas (.NET) also sets on a Job and its pods.
 pub(super) const JOB_NAME: &str = "slimfaas-job-name";
-pub(super) const ELEMENT_ID: &str = "slimfaas-job-element-id";
+pub(super) const RUN_ID: &str = "slimfaas-job-element-id";
 pub(super) const QUEUED: &str = "slimfaas-in-queue-timestamp";
 pub(super) const STARTED: &str = "slimfaas-job-start-timestamp";
 
@@ -31,11 +31,11 @@ pub(super) const STARTED: &str = "slimfaas-job-start-timestamp";
 /// queueing controllers suspend Jobs too.
 pub(super) const HELD: &str = "SlimFaas/Held";
 
-/// Added to the time to live, after which Kubernetes removes a Job by itself. Normally the gateway removes it in time;
-/// the margin keeps the result available if all gateways are down.
+/// Margin added to the time to live after which Kubernetes removes a Job, in seconds. Normally the gateway removes the
+/// Job in time; the margin keeps the result available if all gateways are down.
 pub(super) const TTL_MARGIN_SECONDS: u32 = 600;
 
-/// `None`: the CronJob does not define a job of SlimFaas.
+/// Converts a CronJob to a job definition, or returns `None` if it does not define a SlimFaas job.
 pub(super) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, KubeJobSpec)> {
     let ObjectMeta { annotations, name, namespace, deletion_timestamp, .. } = object.metadata;
     let (annotations, name) = (annotations.unwrap_or_default(), name?);
@@ -81,7 +81,7 @@ pub(super) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, Kub
     if job.visibility == Visibility::Public && container.command.iter().flatten().next().is_none() {
         tracing::warn!(
             job = %id,
-            "a public job has no command: if its image has no ENTRYPOINT either, external callers can run any program in it"
+            "a public job has no command: if its image has no ENTRYPOINT either, external callers can run any binary in it"
         );
     }
     if pod.containers.len() > 1 {
@@ -91,7 +91,7 @@ pub(super) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, Kub
     Some((id, ClusterJob { spec: Arc::new(job), problems }, template))
 }
 
-/// `None` for sources that runs cannot request; the template keeps them.
+/// Converts an environment variable. Returns `None` for sources that runs cannot request; the template keeps those.
 fn variable(object: &KubeEnvVar) -> Option<EnvVar> {
     let mut variable = EnvVar { name: object.name.clone(), ..EnvVar::default() };
     match &object.value_from {
@@ -182,7 +182,7 @@ pub(super) fn run(run: &RunToStart, template: Option<KubeJobSpec>) -> Job {
     }
 }
 
-/// Applies only to the Job with this UID, and only once.
+/// Builds the patch that releases a held Job. It applies only to the Job with this UID, and only once.
 pub(super) fn unsuspend(uid: &str, suspend: bool) -> Patch<()> {
     let annotation = format!("/metadata/annotations/{}", HELD.replace('/', "~1"));
     let patch = json!([
@@ -214,7 +214,7 @@ fn fill(container: &mut Container, run: &RunToStart) {
 fn labels(run: &RunToStart) -> BTreeMap<String, String> {
     let all = [
         (JOB_NAME, run.name.job.name.to_string()),
-        (ELEMENT_ID, run.name.id.to_string()),
+        (RUN_ID, run.name.id.to_string()),
         (QUEUED, ticks(run.queued_ms).to_string()),
         (STARTED, ticks(run.started_ms).to_string()),
         ("app.kubernetes.io/managed-by", "slimfaas".to_owned()),
@@ -226,7 +226,7 @@ fn labels(run: &RunToStart) -> BTreeMap<String, String> {
 mod tests {
     use json_patch::patch as json_patch;
     use serde_json::Value;
-    use slimfaas_model::id::RequestId;
+    use slimfaas_model::id::RunId;
     use slimfaas_model::job::RunSpec;
     use slimfaas_table::cluster::jobs::RunName;
 
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!((id, job.problems), (FunctionId::new("demo", "report"), Vec::new()));
         let spec = &*job.spec;
         assert_eq!(
-            (spec.image.as_str(), spec.parallel, spec.backoff_limit, spec.ttl_seconds),
+            (spec.image.as_str(), spec.concurrency, spec.backoff_limit, spec.ttl_seconds),
             ("repo/report:1", 3, 4, 30)
         );
         assert_eq!((spec.visibility, spec.restart_policy.as_str()), (Visibility::Public, "OnFailure"));
@@ -300,7 +300,7 @@ mod tests {
 
     fn start(template: bool) -> Job {
         let template = template.then(|| read(cron_job()).unwrap().2);
-        let id = RequestId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
+        let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         let value =
             |name: &str, value: &str| EnvVar { name: name.into(), value: Some(value.into()), ..EnvVar::default() };
         let secret = Some(KeyRef { name: "s".into(), key: "k".into() });
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn run_is_a_job_with_the_labels_of_the_original() {
+    fn run_is_a_job_with_the_dotnet_labels() {
         let job = serde_json::to_value(start(false)).unwrap();
         let labels = json!({
             "app.kubernetes.io/managed-by": "slimfaas",

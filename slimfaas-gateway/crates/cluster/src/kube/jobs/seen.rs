@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunState, millis_of_ticks};
 use slimfaas_table::cluster::seen_runs::SeenRun;
 
@@ -13,14 +13,14 @@ use crate::kube::pod::{PodFacts, PodOwner, Stage};
 
 #[derive(Clone, Debug)]
 pub(super) struct ObservedRun {
-    pub(super) id: RequestId,
+    pub(super) id: RunId,
     /// The Job, as the owner of the run's pods.
     pub(super) owner: PodOwner,
     pub(super) seen: SeenRun,
 }
 
 impl ObservedRun {
-    /// `None`: the Job is not a run of SlimFaas.
+    /// Reads a run from its Job, or returns `None` if SlimFaas did not create the Job.
     pub(super) fn of(job: &Job) -> Option<Self> {
         let labels = job.metadata.labels.as_ref()?;
         let millis = |label: &str| labels.get(label).and_then(|ticks| ticks.parse().ok()).map_or(0, millis_of_ticks);
@@ -38,11 +38,11 @@ impl ObservedRun {
         };
         let name = job.metadata.name.as_deref()?.into();
         let owner = PodOwner { namespace: Arc::clone(&seen.job.namespace), kind: "Job".into(), name };
-        Some(Self { id: RequestId::parse(labels.get(object::ELEMENT_ID)?)?, owner, seen })
+        Some(Self { id: RunId::parse(labels.get(object::RUN_ID)?)?, owner, seen })
     }
 }
 
-/// Only the conditions show that a Job has ended: a failed pod may be retried.
+/// Derives the state from a Job's status. Only the conditions show that it has ended: a failed pod may be retried.
 fn state(job: &Job) -> RunState {
     let Some(status) = &job.status else { return RunState::Pending };
     let condition = |kind: &str| {

@@ -156,7 +156,7 @@ fn problems_of_functions_name_position_and_allowed_values() {
     fails(
         "functions: {fib: {}}",
         &[
-            "m.yaml:1 functions.fib.command: a command is required: a list of the program and its arguments, run without a shell",
+            "m.yaml:1 functions.fib.command: a command is required: a list of the binary and its arguments, run without a shell",
             "m.yaml:1 functions.fib.annotations: SlimFaas/Function: \"true\" is required",
         ],
     );
@@ -255,7 +255,7 @@ fn overlays_and_env_files_apply_in_order() {
 }
 
 #[test]
-fn manifest_can_refer_to_the_running_program() {
+fn manifest_can_refer_to_the_running_binary() {
     let text = "functions: {fib: {command: ['${SLIMFAAS_EXE}'], annotations: {SlimFaas/Function: 'true'}}}";
     let (manifest, _) = load_text(text).unwrap();
     let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else { panic!("processes") };
@@ -268,7 +268,7 @@ fn reads_jobs() {
                 annotations: {SlimFaas/Job: 'true', SlimFaas/NumberParallelJob: '2', SlimFaas/DefaultVisibility: x}}}";
     let (manifest, warnings) = load_text(text).unwrap();
     let spec = &manifest.jobs["report"].spec;
-    assert_eq!((spec.parallel, spec.ttl_seconds, spec.backoff_limit), (2, 5, 1));
+    assert_eq!((spec.concurrency, spec.ttl_seconds, spec.backoff_limit), (2, 5, 1));
     assert_eq!(spec.restart_policy.as_str(), "OnFailure");
     let found = "found \"x\"; allowed: Public or Private; used instead: Private";
     assert_eq!(warnings, [format!("m.yaml:1 jobs.report.annotations.SlimFaas/DefaultVisibility: {found}")]);
@@ -301,7 +301,7 @@ proptest! {
         load_text(&text).ok();
     }
 
-    /// Built from pieces of the schema, to get past the parser.
+    /// Builds the input from pieces of the schema, to get past the parser.
     #[test]
     fn loader_accepts_any_pieces_of_the_schema_without_panic(
         pieces in prop::collection::vec(prop::sample::select(vec![

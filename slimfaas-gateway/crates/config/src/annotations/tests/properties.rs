@@ -9,7 +9,8 @@ use serde_json::json;
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::schedule::{Schedule, ScheduledTimeout};
 use slimfaas_model::spec::{
-    CallPolicy, Dependency, MetricType, ParallelLimits, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSpec, ScaleTrigger,
+    CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSpec,
+    ScaleTrigger,
 };
 use slimfaas_model::visibility::{DirectAccess, EventSubscription, PathRule};
 
@@ -223,7 +224,7 @@ fn spec() -> impl Strategy<Value = FunctionSpec> {
             replicas_min: numbers.0,
             replicas_at_start: numbers.1,
             idle_timeout: numbers.2,
-            parallel: ParallelLimits { per_function: numbers.3, per_pod: numbers.4 },
+            concurrency: ConcurrencyLimits { per_function: numbers.3, per_pod: numbers.4 },
             wakes_with_any: words.0,
             default_visibility: words.1,
             trust: words.2,
@@ -240,7 +241,7 @@ fn spec() -> impl Strategy<Value = FunctionSpec> {
     )
 }
 
-/// The annotations of `spec`.
+/// Returns the annotations of `spec`.
 fn written(spec: &FunctionSpec) -> Annotations {
     let mut out = Annotations::new();
     let mut put = |key: &str, text: String| {
@@ -250,10 +251,10 @@ fn written(spec: &FunctionSpec) -> Annotations {
     put("ReplicasMin", spec.replicas_min.to_string());
     put("ReplicasAtStart", spec.replicas_at_start.to_string());
     put("TimeoutSecondBeforeSetReplicasMin", spec.idle_timeout.as_secs().to_string());
-    if let Some(limit) = spec.parallel.per_function {
+    if let Some(limit) = spec.concurrency.per_function {
         put("NumberParallelRequest", limit.to_string());
     }
-    if let Some(limit) = spec.parallel.per_pod {
+    if let Some(limit) = spec.concurrency.per_pod {
         put("NumberParallelRequestPerPod", limit.to_string());
     }
     put("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", spec.wakes_with_any.to_string());

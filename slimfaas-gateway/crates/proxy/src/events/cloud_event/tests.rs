@@ -50,7 +50,7 @@ fn attributes_in_headers() {
     check(&[("ce-specversion", "-")], Err("the attribute specversion is missing"));
     check(&[("ce-specversion", "0.3")], Err("the attribute specversion is \"0.3\"; allowed: 1.0"));
     check(&[("ce-id", "")], Err("the attribute id is \"\"; allowed: a text that is not empty"));
-    check(&[("ce-id", "1"), ("ce-id", "2")], Err("the header ce-id is there twice"));
+    check(&[("ce-id", "1"), ("ce-id", "2")], Err("the header ce-id appears twice"));
     check(&[("ce-source", "a b")], Err("the attribute source is \"a b\"; allowed: a URI reference that is not empty"));
     check(&[("ce-source", "/a%zz")], Err("the attribute source is not percent-encoded UTF-8"));
     check(
@@ -63,7 +63,7 @@ fn attributes_in_headers() {
     );
     check(
         &[("ce-my-ext", "1")],
-        Err("\"my-ext\" is no attribute: only lower-case letters and digits may be in its name"),
+        Err("\"my-ext\" is not a valid attribute: only lower-case letters and digits may be in its name"),
     );
     check(
         &[("ce-datacontenttype", "text/plain")],
@@ -77,14 +77,14 @@ const EVENT: &str = r#"{"specversion":"1.0","id":"1","source":"urn:x","type":"t"
 #[test]
 fn attributes_in_json() {
     let check = |body: &str, expected: Result<&str, &str>| {
-        // Where in the body is serde_json's business.
+        // The position in the message is up to serde_json.
         let found = read_structured(Mode::Structured, body.as_bytes()).map_err(|error| {
             let message = error.to_string();
             message.split(" at line ").next().unwrap_or_default().to_owned()
         });
         let expected =
             expected.map(|event_type| EventTypes { event_type: Some(event_type.to_owned()), other_type: None });
-        let expected = expected.map_err(|reason| format!("the body is no CloudEvent: {reason}"));
+        let expected = expected.map_err(|reason| format!("the body is not a CloudEvent: {reason}"));
         assert_eq!(found, expected, "{body}");
     };
     check(&format!("{EVENT}}}"), Ok("t"));
@@ -92,14 +92,17 @@ fn attributes_in_json() {
     check(&format!("{EVENT},{whole}}}"), Ok("t"));
     check(&format!(r#"{EVENT},"data_base64":"AAA="}}"#), Ok("t"));
     for (rest, reason) in [
-        (r#""data":1,"data_base64":"AAA=""#, "data is not the only data of it"),
-        (r#""id":"2""#, "the attribute \"id\" is there twice"),
-        (r#""x":1.5"#, "the attribute x is no text, whole number or boolean"),
-        (r#""x":2147483648"#, "the attribute x is no text, whole number or boolean"),
-        (r#""x":{"y":1}"#, "the attribute x is no text, whole number or boolean"),
-        (r#""x":[1]"#, "the attribute x is no text, whole number or boolean"),
-        (r#""subject":7"#, "the attribute subject is no text"),
-        (r#""Subject":"a""#, "\"Subject\" is no attribute: only lower-case letters and digits may be in its name"),
+        (r#""data":1,"data_base64":"AAA=""#, "data conflicts with another data field"),
+        (r#""id":"2""#, "the attribute \"id\" appears twice"),
+        (r#""x":1.5"#, "the attribute x is not a string, integer or boolean"),
+        (r#""x":2147483648"#, "the attribute x is not a string, integer or boolean"),
+        (r#""x":{"y":1}"#, "the attribute x is not a string, integer or boolean"),
+        (r#""x":[1]"#, "the attribute x is not a string, integer or boolean"),
+        (r#""subject":7"#, "the attribute subject is not a string"),
+        (
+            r#""Subject":"a""#,
+            "\"Subject\" is not a valid attribute: only lower-case letters and digits may be in its name",
+        ),
         (
             r#""datacontenttype":"json""#,
             "the attribute datacontenttype is \"json\"; allowed: a media type such as application/json",

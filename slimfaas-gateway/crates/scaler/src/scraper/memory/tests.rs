@@ -38,7 +38,7 @@ fn read(metric: &str, value: f64) -> Result<Vec<MetricValue>, String> {
 }
 
 #[test]
-fn pods_add_up_and_silence_never_shrinks() {
+fn sums_pods_and_holds_replicas_when_scrapes_fail() {
     let cart = function(r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#, 2);
     let (mut memory, scale) = memory(&cart);
     assert_eq!(memory.metrics(None), BTreeSet::from(["rps".to_owned()]));

@@ -1,9 +1,9 @@
 //! Lost and corrupt files.
 
 use crate::bodies::Missing;
-use crate::test_util::bodies::{Cluster, content, id, until};
+use crate::test_util::bodies::{BodiesCluster, content, id, until};
 
-fn flip_a_bit(cluster: &Cluster, name: &str) {
+fn flip_a_bit(cluster: &BodiesCluster, name: &str) {
     let path = cluster.path(name, id(1));
     let mut bytes = std::fs::read(&path).unwrap();
     let last = bytes.len() - 1;
@@ -13,13 +13,13 @@ fn flip_a_bit(cluster: &Cluster, name: &str) {
 
 #[tokio::test]
 async fn fetches_lost_bodies_from_peers() {
-    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     for name in ["b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
         std::fs::remove_file(cluster.path(name, id(1))).unwrap();
     }
-    // For a delivery, and by the maintenance.
+    // Node b fetches for a delivery, node c during maintenance.
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     cluster.repair("c");
     cluster.until_files("c", &[id(1).to_string()]).await;
@@ -28,7 +28,7 @@ async fn fetches_lost_bodies_from_peers() {
 
 #[tokio::test]
 async fn a_node_with_an_empty_dir_fetches_all_bodies() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let ids: Vec<_> = (1..=5).map(id).collect();
     for (number, id) in (1..).zip(&ids) {
         cluster.enqueue("a", *id, &content(number)).await;
@@ -49,19 +49,22 @@ async fn a_node_with_an_empty_dir_fetches_all_bodies() {
 
 #[tokio::test]
 async fn detects_and_repairs_one_flipped_bit() {
-    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     cluster.until_files("b", &[id(1).to_string()]).await;
+    // A node that lagged during the upload has fetched the body once already.
+    let repaired = cluster.bodies("b").state().repaired;
     flip_a_bit(&cluster, "b");
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     assert_eq!(cluster.files("b"), [id(1).to_string(), format!("{}.damaged", id(1))]);
     let state = cluster.bodies("b").state();
-    assert_eq!((state.corrupt, state.repaired), (1, 1));
+    assert_eq!(state.corrupt, 1);
+    assert!(state.repaired > repaired);
 }
 
 #[tokio::test]
 async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
-    let cluster = Cluster::of(&["a", "b", "c"]).await;
+    let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     for name in ["b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
@@ -77,7 +80,7 @@ async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
 
 #[tokio::test]
 async fn distinguishes_lost_bodies_from_unreachable_peers() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     for name in ["a", "b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;

@@ -1,22 +1,18 @@
-//! Nodes that are away, and disks that are full.
-
-use std::time::Duration;
-
-use slimfaas_runtime::clock;
+//! Unreachable nodes and full disks.
 
 use crate::bodies::fetch::Claim;
 use crate::bodies::{UPLOADS_MAX, UploadError};
-use crate::test_util::bodies::{Cluster, content, id, until, upload};
+use crate::test_util::bodies::{BodiesCluster, content, id, until, upload};
 
 #[tokio::test]
 async fn stores_without_an_absent_minority() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    // Uploads do not wait for a node that does not answer.
+    cov_mark::check_count!(lagging_peer_times_out, 0);
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     cluster.kill("c").await;
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     let is_released = || cluster.bodies("a").0.permits.available_permits() == UPLOADS_MAX;
-    let began = clock::now();
     until("the upload releases its permit", is_released).await;
-    assert!(began.elapsed() < Duration::from_secs(2), "uploads do not wait for a node that does not answer");
     assert_eq!((cluster.files("a"), cluster.files("b")), (vec![id(1).to_string()], vec![id(1).to_string()]));
     // Then the node that received the upload is lost.
     cluster.start("c").await;
@@ -26,7 +22,7 @@ async fn stores_without_an_absent_minority() {
 
 #[tokio::test]
 async fn stores_nothing_without_a_majority() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     cluster.kill("b").await;
     cluster.kill("c").await;
     let refused = upload(cluster.bodies("a"), id(1), &content(1)).await.err();
@@ -37,7 +33,7 @@ async fn stores_nothing_without_a_majority() {
 
 #[tokio::test]
 async fn a_full_disk_rejects_only_uploads() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let kept = cluster.enqueue("a", id(1), &content(1)).await;
     for name in ["b", "c"] {
         cluster.until_files(name, &[id(1).to_string()]).await;
@@ -59,7 +55,7 @@ async fn a_full_disk_rejects_only_uploads() {
 
 #[tokio::test]
 async fn limits_the_number_of_uploads() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = BodiesCluster::of(&["a"]).await;
     let bodies = cluster.bodies("a");
     let mut begun = Vec::new();
     for number in 1..=UPLOADS_MAX {
@@ -68,13 +64,14 @@ async fn limits_the_number_of_uploads() {
     assert_eq!(bodies.upload(id(100), None).await.err(), Some(UploadError::Busy));
     assert!(bodies.state().refused.contains(&("busy", 1)));
     begun.pop();
+    until("the dropped upload releases its permit", || bodies.0.permits.available_permits() == 1).await;
     assert!(bodies.upload(id(100), None).await.is_ok());
     assert!(bodies.0.has_limit_of_incoming());
 }
 
 #[tokio::test]
 async fn fetches_a_body_once_at_a_time() {
-    let cluster = Cluster::of(&["a"]).await;
+    let cluster = BodiesCluster::of(&["a"]).await;
     let shared = &cluster.bodies("a").0;
     let first = Claim::on(shared, id(1));
     assert!(first.is_some());

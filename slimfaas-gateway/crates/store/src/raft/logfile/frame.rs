@@ -6,13 +6,13 @@ use slimfaas_model::codec::{DecodeError, Reader, Result, Writer};
 use crate::raft::types::LogEntry;
 use crate::raft::wire;
 
-/// Position, length of the body, distance to the synced end, checksum.
+/// Size of a frame header: position, length of the body, distance to the synced end, checksum.
 pub(super) const HEAD_BYTES: usize = 8 + 4 + 4 + 4;
 
 /// Frames begin at multiples of this, which shortens the search for them.
 pub(super) const ALIGNMENT: u64 = 8;
 
-/// A frame ends after the record that exceeds this. To read one entry, its whole frame is read.
+/// Target size of a frame, which ends after the record that exceeds it. Reading one entry reads its whole frame.
 const FRAME_BYTES: usize = 128 << 10;
 
 const ENTRY: u8 = 1;
@@ -25,7 +25,7 @@ pub(super) enum LogRecord {
     Cut(u64),
 }
 
-/// All numbers are in bytes.
+/// The decoded header of a frame. Positions and lengths are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     /// The frame's position in the log.
@@ -37,10 +37,10 @@ pub(super) struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// `None`: no frame of this log begins here.
+    /// Decodes a header. Returns `None` if no frame of this log begins at the position.
     pub(super) fn read(bytes: &[u8; HEAD_BYTES], seed: u64, at: u64) -> Option<Self> {
         let number = |from: usize| u32::from_be_bytes([bytes[from], bytes[from + 1], bytes[from + 2], bytes[from + 3]]);
-        if bytes[..8] != place(seed, at) {
+        if bytes[..8] != frame_marker(seed, at) {
             return None;
         }
         let after = at.checked_sub(u64::from(number(12)))?;
@@ -58,7 +58,7 @@ impl FrameHeader {
 }
 
 /// Identifies a frame by its log and its position.
-pub(super) fn place(seed: u64, at: u64) -> [u8; 8] {
+pub(super) fn frame_marker(seed: u64, at: u64) -> [u8; 8] {
     (seed ^ at).to_be_bytes()
 }
 
@@ -73,7 +73,7 @@ fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(ALIGNMENT as usize)
 }
 
-/// Entries share the memory of `body`.
+/// Decodes the records of a frame. Entries share the memory of `body`.
 pub(super) fn records(body: Bytes) -> Result<Vec<LogRecord>> {
     let mut reader = Reader::new(body);
     let mut records = Vec::new();
@@ -126,7 +126,7 @@ impl LogFrame {
         let bytes = &mut self.bytes.0;
         let short = |number: u64| u32::try_from(number).unwrap_or(u32::MAX).to_be_bytes();
         let body = (bytes.len() - HEAD_BYTES) as u64;
-        bytes[..8].copy_from_slice(&place(seed, at));
+        bytes[..8].copy_from_slice(&frame_marker(seed, at));
         bytes[8..12].copy_from_slice(&short(body));
         bytes[12..16].copy_from_slice(&short(at - synced));
         let sum = sum(&bytes[..HEAD_BYTES - 4], &bytes[HEAD_BYTES..]);

@@ -8,15 +8,16 @@ use super::{LogFile, LogFrame, LogLayout, SLOT_BYTES};
 use crate::StorageBackend;
 use crate::raft::types::{EntryContent, LogEntry, LogId};
 use crate::state::tables::TableError;
-use crate::tests::disk::{Half, Luck, PowerDisk};
+use crate::test_util::disk::SimulatedDisk;
+use crate::tests::disk::{Half, SurvivingWrites};
 
-/// What an entry of this index and term holds.
+/// Builds an entry whose content is derived from its index.
 fn entry(term: u64, index: u64, bytes: usize) -> LogEntry {
     let log_id = LogId::new(CommittedLeaderId::new(term, 1), index);
     LogEntry { log_id, payload: EntryPayload::Normal(EntryContent(vec![index as u8; bytes].into())) }
 }
 
-fn open(disk: &PowerDisk, kept: Option<LogLayout>) -> (Arc<LogFile>, Option<u64>) {
+fn open(disk: &SimulatedDisk, kept: Option<LogLayout>) -> (Arc<LogFile>, Option<u64>) {
     let (file, last) = LogFile::open(Box::new(disk.log()), kept, None).unwrap();
     (file, last.map(|last| last.index))
 }
@@ -33,14 +34,14 @@ fn cut(file: &LogFile, from: u64) {
     file.write(&mut frame).unwrap();
 }
 
-/// Term and index of what is there.
+/// Returns the term and index of every entry.
 fn found(file: &Arc<LogFile>) -> Vec<(u64, u64)> {
     let (entries, is_cut) = file.pin().entries(0, u64::MAX, usize::MAX).unwrap();
     assert!(!is_cut);
     entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect()
 }
 
-fn corruption(disk: &PowerDisk, kept: LogLayout) -> Option<u64> {
+fn corruption(disk: &SimulatedDisk, kept: LogLayout) -> Option<u64> {
     match LogFile::open(Box::new(disk.log()), Some(kept), None) {
         Err(TableError::CorruptLog { index, .. }) => Some(index),
         Err(error) => panic!("{error}"),
@@ -50,7 +51,7 @@ fn corruption(disk: &PowerDisk, kept: LogLayout) -> Option<u64> {
 
 #[test]
 fn reads_entries_as_written_and_overwritten() {
-    let disk = PowerDisk::default();
+    let disk = SimulatedDisk::default();
     let (file, last) = open(&disk, None);
     assert_eq!(last, None);
     file.grow(SLOT_BYTES).unwrap();
@@ -75,7 +76,7 @@ fn reads_entries_as_written_and_overwritten() {
 
 #[test]
 fn reuses_slots_without_readers() {
-    let disk = PowerDisk::default();
+    let disk = SimulatedDisk::default();
     let (file, _) = open(&disk, None);
     let large = usize::try_from(SLOT_BYTES).unwrap() * 3 / 4;
     let mut reader = None;
@@ -111,13 +112,19 @@ fn reuses_slots_without_readers() {
     assert_eq!(open(&disk, Some(again.kept())).1, Some(51), "after the installation of a state");
 }
 
-/// Whatever remains of unsynced writes, synced entries are there, and later ones follow them.
+/// Synced entries survive any partial write, and later entries follow them.
 #[test]
 fn recovers_from_unfinished_writes() {
-    let lucks = [Luck::Nothing, Luck::Everything, Luck::Some(0), Luck::Some(1), Luck::Some(2)];
-    let torn = [Luck::Torn(Half::First), Luck::Torn(Half::Second)];
-    for luck in lucks.into_iter().chain(torn) {
-        let disk = PowerDisk::default();
+    let outcomes = [
+        SurvivingWrites::Nothing,
+        SurvivingWrites::Everything,
+        SurvivingWrites::Some(0),
+        SurvivingWrites::Some(1),
+        SurvivingWrites::Some(2),
+    ];
+    let torn = [SurvivingWrites::Torn(Half::First), SurvivingWrites::Torn(Half::Second)];
+    for surviving in outcomes.into_iter().chain(torn) {
+        let disk = SimulatedDisk::default();
         let (file, _) = open(&disk, None);
         file.grow(SLOT_BYTES).unwrap();
         append(&file, &[entry(1, 0, 100)]);
@@ -126,32 +133,32 @@ fn recovers_from_unfinished_writes() {
         for index in 1..=6 {
             append(&file, &[entry(1, index, 100)]);
         }
-        let disk = disk.after_power_failure(luck);
+        let disk = disk.after_power_failure(surviving);
         let (file, last) = open(&disk, Some(kept.clone()));
         let last = last.expect("what was synced is there");
-        // Of the same length as a former one, whose successor may still be behind it.
+        // This frame is as long as the one that it overwrites, whose successor may still be in the file.
         append(&file, &[entry(2, last + 1, 100)]);
         file.sync().unwrap();
         let (_, after) = open(&disk, Some(kept));
-        assert_eq!(after, Some(last + 1), "{luck:?}");
+        assert_eq!(after, Some(last + 1), "{surviving:?}");
     }
 }
 
 #[test]
 fn syncs_what_a_killed_process_wrote() {
-    let disk = PowerDisk::default();
+    let disk = SimulatedDisk::default();
     let (file, _) = open(&disk, None);
     file.grow(SLOT_BYTES).unwrap();
     file.sync().unwrap();
     append(&file, &[entry(1, 0, 100)]);
     assert_eq!(open(&disk, Some(file.kept())).1, Some(0));
-    let disk = disk.after_power_failure(Luck::Nothing);
+    let disk = disk.after_power_failure(SurvivingWrites::Nothing);
     assert_eq!(open(&disk, Some(file.kept())).1, Some(0));
 }
 
 #[test]
 fn reports_the_entry_of_any_changed_synced_bit() {
-    let disk = PowerDisk::default();
+    let disk = SimulatedDisk::default();
     let (file, _) = open(&disk, None);
     file.grow(SLOT_BYTES).unwrap();
     let early = file.kept();
@@ -161,11 +168,11 @@ fn reports_the_entry_of_any_changed_synced_bit() {
     }
     let late = file.kept();
     let end = usize::try_from(late.end).unwrap();
-    // Frames are of one length here, and its last bytes fill it up.
-    let (frame, filling) = (end / 4, frame_filling());
-    for at in (0..end).filter(|at| at % frame < frame - filling) {
+    // All frames have the same length here, and end with padding.
+    let (frame, padding) = (end / 4, frame_padding());
+    for at in (0..end).filter(|at| at % frame < frame - padding) {
         for bit in 0..8 {
-            let changed = disk.after_power_failure(Luck::Nothing);
+            let changed = disk.after_power_failure(SurvivingWrites::Nothing);
             let mut byte = [0];
             changed.log().read(at as u64, &mut byte).unwrap();
             changed.log().write(at as u64, &[byte[0] ^ 1 << bit]).unwrap();
@@ -178,8 +185,8 @@ fn reports_the_entry_of_any_changed_synced_bit() {
     }
 }
 
-/// Bytes at the end of the frames of that test that belong to nothing.
-fn frame_filling() -> usize {
+/// Returns the bytes of padding in a frame with one five-byte entry.
+fn frame_padding() -> usize {
     let mut frame = LogFrame::default();
     frame.entry(&entry(1, 0, 5));
     let bytes = frame.sealed(0, 0, 0);
@@ -189,7 +196,7 @@ fn frame_filling() -> usize {
 
 #[test]
 fn ignores_the_entries_of_another_log() {
-    let disk = PowerDisk::default();
+    let disk = SimulatedDisk::default();
     let (file, _) = open(&disk, None);
     file.grow(SLOT_BYTES).unwrap();
     append(&file, &[entry(1, 0, 10)]);

@@ -8,24 +8,24 @@ use rand::RngCore;
 use redb::WriteTransaction;
 use slimfaas_model::id::RequestId;
 
-use super::{After, Apply, StoreWriter, put_applied, put_membership, raft_table};
+use super::{AfterSync, Apply, StoreWriter, put_applied, put_membership, raft_table};
 use crate::raft::database::{LogContents, StateTables, put_raft, remove_others, row};
 use crate::raft::shared::{ENDED_KEPT, StoreCounters};
 use crate::raft::types::{Entropy, EntryReplies, LogEntry, LogId, SnapshotMeta, StoredMembership};
 use crate::state::ReplicatedState;
 use crate::state::entry::BatchReply;
 use crate::state::queue::command;
-use crate::state::queue::element::QueuedRequest;
 use crate::state::queue::plan::{self, next_due_ms};
+use crate::state::queue::request::QueuedRequest;
 use crate::state::tables::{Result, Row, StateTable, TableReader, Tables};
-use crate::{AssignedRequest, Effect, StoredElement};
+use crate::{AssignedRequest, Effect, RequestRecord};
 
 impl StoreWriter {
     pub(super) fn apply(
         &mut self,
         transaction: &WriteTransaction,
         applies: Vec<Apply>,
-        after: &mut After,
+        after: &mut AfterSync,
     ) -> Result<()> {
         let durable = self.shared.durable.borrow().next_index();
         let (mut last, mut membership): (Option<LogId>, Option<StoredMembership>) = (None, None);
@@ -58,8 +58,8 @@ impl StoreWriter {
         }
         drop(tables);
         self.unreadable = last.map(|last| last.index).or(self.unreadable);
-        self.show_applied(last, membership);
-        self.show_due(due);
+        self.publish_applied(last, membership);
+        self.publish_due(due);
         for (done, answers, effects) in ready {
             self.emit(effects);
             let _gone = done.send(answers).is_err();
@@ -79,8 +79,8 @@ impl StoreWriter {
         let mut tables = StateTables::open(transaction, self.generation, &self.log)?;
         let replies = self.state.apply(index, content.0, &mut tables, &mut caused)?;
         self.shared.reached(self.state.queue.clock_ms());
-        self.show_changed_queues();
-        self.show_ended();
+        self.publish_changed_queues();
+        self.publish_ended();
         self.state.save(&mut tables)?;
         for effect in caused {
             effects.extend(self.own(effect, &tables)?);
@@ -104,18 +104,16 @@ impl StoreWriter {
         Ok(match effect {
             command::StateEffect::Assigned(assignment) if assignment.to == me => {
                 // A later command of the same entry may have deleted it.
-                match plan::element(tables, assignment.element)? {
-                    Some(element) => {
-                        let request = plan::request(tables, assignment.element, &element)?;
+                match plan::queued_request(tables, assignment.id)? {
+                    Some(queued) => {
+                        let request = plan::request(tables, assignment.id, &queued)?;
                         Some(Effect::Deliver(AssignedRequest { assignment, request }))
                     }
                     None => None,
                 }
             }
-            command::StateEffect::Revoked { element, attempt, from } if from == me => {
-                Some(Effect::Revoke { element, attempt })
-            }
-            command::StateEffect::BodyReleased { element, file } => Some(Effect::ReleaseBody { element, file }),
+            command::StateEffect::Revoked { id, attempt, from } if from == me => Some(Effect::Revoke { id, attempt }),
+            command::StateEffect::BodyReleased { id, file } => Some(Effect::ReleaseBody { id, file }),
             command::StateEffect::PeerGone(run) if run == me => Some(self.change_incarnation()),
             command::StateEffect::Assigned(_)
             | command::StateEffect::Revoked { .. }
@@ -130,7 +128,7 @@ impl StoreWriter {
         Effect::RevokeAll
     }
 
-    fn show_applied(&self, last: Option<LogId>, membership: Option<StoredMembership>) {
+    fn publish_applied(&self, last: Option<LogId>, membership: Option<StoredMembership>) {
         let mut applied = self.shared.applied.lock();
         applied.0 = last.or(applied.0);
         if let Some(membership) = membership {
@@ -138,11 +136,11 @@ impl StoreWriter {
         }
     }
 
-    fn show_due(&self, due: Option<u64>) {
+    fn publish_due(&self, due: Option<u64>) {
         self.shared.next_due.send_if_modified(|shown| std::mem::replace(shown, due) != due);
     }
 
-    fn show_changed_queues(&self) {
+    fn publish_changed_queues(&self) {
         let mut queues = self.shared.queues.lock();
         for number in self.state.queue.changed() {
             let shown = self.state.queue.function_by_number(number).filter(|queue| !queue.is_blank());
@@ -162,10 +160,10 @@ impl StoreWriter {
                 }
             }
         }
-        (queues.elements, queues.bytes) = self.state.queue.totals();
+        (queues.requests, queues.bytes) = self.state.queue.totals();
     }
 
-    fn show_ended(&self) {
+    fn publish_ended(&self) {
         let new = self.state.queue.ended();
         if new.is_empty() {
             return;
@@ -174,14 +172,14 @@ impl StoreWriter {
         let surplus = (ended.len() + new.len()).saturating_sub(ENDED_KEPT).min(ended.len());
         ended.drain(..surplus);
         let function_of = |number| self.state.queue.function_by_number(number).map(|queue| queue.id.clone());
-        let stored = |(id, element): &(RequestId, QueuedRequest)| {
-            Some(StoredElement { id: *id, function: function_of(element.function)?, element: element.clone() })
+        let stored = |(id, queued): &(RequestId, QueuedRequest)| {
+            Some(RequestRecord { id: *id, function: function_of(queued.function)?, queued: queued.clone() })
         };
         ended.extend(new.iter().filter_map(stored));
     }
 
-    /// After a start or the installation of a snapshot.
-    pub(super) fn show_all_queues(&self) {
+    /// Publishes the counters of all queues, after a start or the installation of a snapshot.
+    pub(super) fn publish_all_queues(&self) {
         let mut queues = self.shared.queues.lock();
         queues.functions.clear();
         queues.by_number.clear();
@@ -192,7 +190,7 @@ impl StoreWriter {
             }
             queues.functions.insert(queue.id.clone(), queue.clone());
         }
-        (queues.elements, queues.bytes) = self.state.queue.totals();
+        (queues.requests, queues.bytes) = self.state.queue.totals();
         self.shared.peers.send_replace(self.state.queue.peers().collect());
     }
 
@@ -214,7 +212,7 @@ impl StoreWriter {
         &mut self,
         transaction: &WriteTransaction,
         meta: &SnapshotMeta,
-        after: &mut After,
+        after: &mut AfterSync,
     ) -> Result<()> {
         let generation = self.generation + 1;
         let mut tables = StateTables::open(transaction, generation, &self.log)?;
@@ -234,7 +232,7 @@ impl StoreWriter {
         put_raft(&mut raft_table(transaction)?, row::GENERATION, &generation.to_be_bytes())?;
         self.generation = generation;
         *self.shared.applied.lock() = (meta.last_log_id, meta.last_membership.clone());
-        self.show_all_queues();
+        self.publish_all_queues();
         self.shared.reached(self.state.queue.clock_ms());
         self.shared.next_due.send_replace(due);
         // This process does not know what it was assigned in the skipped entries.

@@ -3,46 +3,106 @@
 use bytes::Bytes;
 use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 
-use crate::state::queue::element::{ERROR_BYTES_MAX, shortened};
+use crate::state::queue::request::{ERROR_BYTES_MAX, shortened};
 
 tagged! {
-    /// One change of runs or schedules. Both have ids like elements.
+    /// One change of runs or schedules.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum JobCommand {
         /// Queues a run. A run with the same id is not stored twice.
         Run(NewRun) = 1,
-        /// Starts the run, if fewer than `parallel` runs of its job hold a slot.
-        Start { id: RequestId, parallel: u32 } = 2,
+        /// Starts the run, if fewer than `concurrency` runs of its job hold a slot.
+        Start {
+            /// Id of the run.
+            id: RunId,
+            /// Concurrency limit of the job.
+            concurrency: u32,
+        } = 2,
         /// The run exists in the cluster.
-        Created { id: RequestId } = 3,
+        Created {
+            /// Id of the run.
+            id: RunId,
+        } = 3,
         /// The run has ended in the cluster.
-        Finish { id: RequestId, end: RunEnd } = 4,
+        Finish {
+            /// Id of the run.
+            id: RunId,
+            /// Outcome of the run.
+            end: RunEnd,
+        } = 4,
         /// Deletes the run: at once if it is queued, else after the cluster has removed it.
-        Delete { id: RequestId } = 5,
+        Delete {
+            /// Id of the run.
+            id: RunId,
+        } = 5,
         /// The run no longer exists in the cluster. Removes one that has ended or is being deleted.
-        Forget { id: RequestId } = 6,
+        Forget {
+            /// Id of the run.
+            id: RunId,
+        } = 6,
         /// Adds a run that exists in the cluster but not in the store.
-        Adopt { id: RequestId, job: FunctionId, queued_ms: u64, started_ms: u64, ttl_ms: u64 } = 7,
+        Adopt {
+            /// Id of the run.
+            id: RunId,
+            /// Job to which the run belongs.
+            job: FunctionId,
+            /// Time at which the run was queued, in milliseconds of log time.
+            queued_ms: u64,
+            /// Start of the run, in milliseconds of log time.
+            started_ms: u64,
+            /// Retention of the run after its end, in milliseconds.
+            ttl_ms: u64,
+        } = 7,
         /// Stores a schedule that a caller asked for.
-        Schedule { id: RequestId, job: FunctionId, spec: Bytes, job_max: u32, total_max: u32 } = 8,
+        Schedule {
+            /// Id of the schedule.
+            id: ScheduleId,
+            /// Job whose runs the schedule queues.
+            job: FunctionId,
+            /// A [`slimfaas_model::job::ScheduleRequest`] as JSON.
+            spec: Bytes,
+            /// Maximum number of requested schedules of this job.
+            job_max: u32,
+            /// Maximum number of requested schedules of all jobs.
+            total_max: u32,
+        } = 8,
         /// Adds a schedule of a definition. It does not fire for instants before this.
-        See { id: RequestId, job: FunctionId } = 9,
+        See {
+            /// Id of the schedule.
+            id: ScheduleId,
+            /// Job whose runs the schedule queues.
+            job: FunctionId,
+        } = 9,
         /// Removes a schedule of either kind.
-        Unschedule { id: RequestId } = 10,
+        Unschedule {
+            /// Id of the schedule.
+            id: ScheduleId,
+        } = 10,
         /// Queues the run of a schedule, unless the schedule has fired for this instant or a later one.
-        Fire { schedule: RequestId, planned_ms: u64, run: Option<NewRun> } = 11,
+        Fire {
+            /// Id of the schedule.
+            schedule: ScheduleId,
+            /// Instant for which the schedule fires, in Unix milliseconds.
+            planned_ms: u64,
+            /// Run to queue; `None` skips the instant.
+            run: Option<NewRun>,
+        } = 11,
     }
 }
 
 record! {
+    /// A run to be queued.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct NewRun {
-        pub id: RequestId,
+        /// Id chosen by the proposer, so that a repeated proposal stores nothing twice.
+        pub id: RunId,
+        /// Job to which the run belongs.
         pub job: FunctionId,
-        /// A `model::job::RunSpec` as JSON, opaque to the state machine.
+        /// A [`slimfaas_model::job::RunSpec`] as JSON, opaque to the state machine.
         pub spec: Bytes,
+        /// Retention of the run after its end, in milliseconds.
         pub ttl_ms: u64,
         /// Limit of queued runs of this job.
         pub job_max: u32,
@@ -52,16 +112,18 @@ record! {
 }
 
 tagged! {
+    /// Outcome of a run.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum RunEnd {
+        /// The run completed successfully.
         Succeeded = 0,
-        /// With the reason, for people.
+        /// The run failed, for the given human-readable reason.
         Failed(String) = 1,
     }
 }
 
 impl RunEnd {
-    /// A failure whose text fits.
+    /// Creates a failure, with the reason truncated to 256 bytes.
     pub fn failed(reason: &str) -> Self {
         Self::Failed(shortened(reason).to_owned())
     }

@@ -1,14 +1,14 @@
 //! The state machine of jobs: the phase of each run, and the last instant that each schedule fired for.
 //!
-//! A run is queued, started, finished and then removed. A started run holds one of its job's slots until its end is known.
-//! No schedule fires twice for the same instant. The limits of queued runs bound the memory.
+//! A run is queued, started, finished and then removed. A started run holds one of its job's slots until its end is
+//! known. No schedule fires twice for the same instant. The limits of queued runs bound the memory.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RunId, ScheduleId};
 
 use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use crate::state::queue::command::{Limit, Reply};
@@ -16,41 +16,66 @@ use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, 
 
 const META_KEY: &[u8] = b"jobs";
 
-/// A schedule whose last instant is further in the future than this was created or fired by a wrong clock, and is reset. A
-/// smaller difference is left alone: the schedule pauses until then, which is better than firing twice.
+/// A schedule whose last instant is further in the future than this was created or fired by a wrong clock, and is
+/// reset. A smaller difference is left alone: the schedule pauses until then, which is better than firing twice.
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
 
 record! {
+    /// The stored state of a run, without its spec.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct JobRun {
+        /// Job to which the run belongs.
         pub job: FunctionId,
         /// Runs of a job start in this order.
         pub order: u64,
+        /// Time at which the run was queued, in milliseconds of log time.
         pub queued_ms: u64,
-        /// How long the run is kept after its end.
+        /// Retention of the run after its end, in milliseconds.
         pub ttl_ms: u64,
+        /// Current phase of the run.
         pub phase: RunPhase,
     }
 }
 
 tagged! {
+    /// Phase in the lifecycle of a run.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum RunPhase {
+        /// The run waits for a slot of its job, or for its dependencies.
         Queued = 0,
-        /// `is_created`: the run has existed in the cluster.
-        Started { at_ms: u64, is_created: bool } = 1,
-        Finished { started_ms: u64, at_ms: u64, end: RunEnd } = 2,
+        /// The run holds a slot, and is being created or executed.
+        Started {
+            /// Start of the run, in milliseconds of log time.
+            at_ms: u64,
+            /// True once the run has existed in the cluster.
+            is_created: bool,
+        } = 1,
+        /// The run has ended, and is kept until its time to live expires.
+        Finished {
+            /// Start of the run, in milliseconds of log time.
+            started_ms: u64,
+            /// End of the run, in milliseconds of log time.
+            at_ms: u64,
+            /// Outcome of the run.
+            end: RunEnd,
+        } = 2,
         /// The cluster is to remove the run.
-        Deleting { started_ms: u64, holds_slot: bool } = 3,
+        Deleting {
+            /// Start of the run, in milliseconds of log time.
+            started_ms: u64,
+            /// True if the run still counts against its job's concurrency limit.
+            holds_slot: bool,
+        } = 3,
     }
 }
 
 impl JobRun {
+    /// Returns whether the run counts against its job's concurrency limit.
     pub fn holds_slot(&self) -> bool {
         matches!(self.phase, RunPhase::Started { .. } | RunPhase::Deleting { holds_slot: true, .. })
     }
 
-    /// `None` before the start.
+    /// Returns the start time in milliseconds of log time, or `None` while the run is queued.
     pub fn started_ms(&self) -> Option<u64> {
         match self.phase {
             RunPhase::Queued => None,
@@ -61,24 +86,26 @@ impl JobRun {
 }
 
 record! {
+    /// The stored state of a schedule.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct JobSchedule {
+        /// Job whose runs the schedule queues.
         pub job: FunctionId,
-        /// The last instant that it fired for; before the first, when it was created.
+        /// Last instant for which the schedule fired, or else its creation time, in Unix milliseconds.
         pub last_ms: u64,
-        /// A `model::job::ScheduleRequest` as JSON; empty: it belongs to a definition.
+        /// A [`slimfaas_model::job::ScheduleRequest`] as JSON; empty if the schedule belongs to a definition.
         pub spec: Bytes,
     }
 }
 
 /// The state of jobs in memory: everything except the specs of runs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct JobRegistry {
-    /// Incremented by each change, so that readers can detect changes cheaply.
+pub(crate) struct JobRegistry {
+    /// Counts changes, so that readers can detect them cheaply.
     generation: u64,
     next_order: u64,
-    runs: BTreeMap<RequestId, JobRun>,
-    schedules: BTreeMap<RequestId, JobSchedule>,
+    runs: BTreeMap<RunId, JobRun>,
+    schedules: BTreeMap<ScheduleId, JobSchedule>,
     /// Runs by job.
     counts: BTreeMap<FunctionId, RunCounts>,
     queued: u32,
@@ -93,12 +120,14 @@ struct RunCounts {
 /// All runs and schedules at one moment, without the specs of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobsView {
-    pub runs: BTreeMap<RequestId, JobRun>,
-    pub schedules: BTreeMap<RequestId, JobSchedule>,
+    /// Runs of all jobs, in any phase.
+    pub runs: BTreeMap<RunId, JobRun>,
+    /// Schedules of all jobs, both configured and requested.
+    pub schedules: BTreeMap<ScheduleId, JobSchedule>,
 }
 
 impl JobRegistry {
-    pub fn load(tables: &impl TableReader) -> Result<Self> {
+    pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let JobsView { runs, schedules } = view(tables)?;
         let mut jobs = Self { schedules, ..Self::default() };
         (jobs.generation, jobs.next_order) = meta(tables)?;
@@ -109,12 +138,12 @@ impl JobRegistry {
         Ok(jobs)
     }
 
-    /// `now_ms`: the time of the log entry.
+    /// Applies a command. `now_ms` is the time of its log entry.
     pub(crate) fn apply(&mut self, command: JobCommand, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let before = self.generation;
         let reply = match command {
             JobCommand::Run(run) => self.run(run, now_ms, tables)?,
-            JobCommand::Start { id, parallel } => self.start(id, parallel, now_ms, tables)?,
+            JobCommand::Start { id, concurrency } => self.start(id, concurrency, now_ms, tables)?,
             JobCommand::Created { id } => self.created(id, tables)?,
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
             JobCommand::Delete { id } => self.delete(id, now_ms, tables)?,
@@ -147,7 +176,7 @@ impl JobRegistry {
         tables.put(StateTable::Meta, META_KEY, &(self.generation, self.next_order).to_row())
     }
 
-    /// Resets schedules that were created or have fired while the log's time was wrong, from `since_ms` until now. They
+    /// Resets schedules that were created or have fired while the log time was wrong, from `since_ms` until now. They
     /// continue from `now_ms`.
     pub(crate) fn correct_schedules(&mut self, now_ms: u64, since_ms: u64, tables: &mut impl Tables) -> Result<()> {
         let is_wrong =
@@ -177,16 +206,16 @@ impl JobRegistry {
         self.put(id, JobRun { job, order: self.next_order, queued_ms: now_ms, ttl_ms, phase: RunPhase::Queued }, tables)
     }
 
-    fn start(&mut self, id: RequestId, parallel: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn start(&mut self, id: RunId, concurrency: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.get(&id).filter(|run| run.phase == RunPhase::Queued) else { return Ok(Reply::Stale) };
-        if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= parallel {
+        if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= concurrency {
             return Ok(Reply::Stale);
         }
         let phase = RunPhase::Started { at_ms: now_ms, is_created: false };
         self.put(id, JobRun { phase, ..run.clone() }, tables)
     }
 
-    fn created(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+    fn created(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
         match self.runs.get(&id) {
             Some(run @ JobRun { phase: RunPhase::Started { at_ms, is_created: false }, .. }) => {
                 let phase = RunPhase::Started { at_ms: *at_ms, is_created: true };
@@ -196,7 +225,7 @@ impl JobRegistry {
         }
     }
 
-    fn finish(&mut self, id: RequestId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn finish(&mut self, id: RunId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         match self.runs.get(&id) {
             Some(run @ JobRun { phase: RunPhase::Started { at_ms, .. }, .. }) => {
                 let phase = RunPhase::Finished { started_ms: *at_ms, at_ms: now_ms, end };
@@ -208,7 +237,7 @@ impl JobRegistry {
         }
     }
 
-    fn delete(&mut self, id: RequestId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn delete(&mut self, id: RunId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.get(&id) else { return Ok(Reply::Stale) };
         match run.phase {
             RunPhase::Queued => self.forget(id, tables),
@@ -223,7 +252,7 @@ impl JobRegistry {
 
     fn schedule(
         &mut self,
-        id: RequestId,
+        id: ScheduleId,
         schedule: JobSchedule,
         (job_max, total_max): (u32, u32),
         tables: &mut impl Tables,
@@ -240,7 +269,7 @@ impl JobRegistry {
         self.put_schedule(id, schedule, tables)
     }
 
-    fn unschedule(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+    fn unschedule(&mut self, id: ScheduleId, tables: &mut impl Tables) -> Result<Reply> {
         if self.schedules.remove(&id).is_none() {
             return Ok(Reply::Stale);
         }
@@ -251,7 +280,7 @@ impl JobRegistry {
 
     fn fire(
         &mut self,
-        id: RequestId,
+        id: ScheduleId,
         planned_ms: u64,
         run: Option<NewRun>,
         now_ms: u64,
@@ -272,7 +301,7 @@ impl JobRegistry {
         self.put_schedule(id, JobSchedule { last_ms: planned_ms, ..schedule }, tables)
     }
 
-    fn put(&mut self, id: RequestId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
+    fn put(&mut self, id: RunId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
         tables.put(StateTable::JobRuns, &id.0, &run.to_row())?;
         self.generation += 1;
         self.next_order = self.next_order.max(run.order + 1);
@@ -283,7 +312,7 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn forget(&mut self, id: RequestId, tables: &mut impl Tables) -> Result<Reply> {
+    fn forget(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.remove(&id) else { return Ok(Reply::Stale) };
         self.count(&run, false);
         self.generation += 1;
@@ -292,7 +321,7 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn put_schedule(&mut self, id: RequestId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
+    fn put_schedule(&mut self, id: ScheduleId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
         tables.put(StateTable::JobSchedules, &id.0, &schedule.to_row())?;
         self.generation += 1;
         self.schedules.insert(id, schedule);
@@ -315,8 +344,8 @@ impl JobRegistry {
     }
 }
 
-/// See `JobRegistry::generation`.
-pub fn generation(tables: &impl TableReader) -> Result<u64> {
+/// Returns the stored counter of changes to runs and schedules.
+pub(crate) fn generation(tables: &impl TableReader) -> Result<u64> {
     Ok(meta(tables)?.0)
 }
 
@@ -325,20 +354,27 @@ fn meta(tables: &impl TableReader) -> Result<(u64, u64)> {
 }
 
 /// All runs and schedules.
-pub fn view(tables: &impl TableReader) -> Result<JobsView> {
-    Ok(JobsView { runs: rows(tables, StateTable::JobRuns)?, schedules: rows(tables, StateTable::JobSchedules)? })
+pub(crate) fn view(tables: &impl TableReader) -> Result<JobsView> {
+    Ok(JobsView {
+        runs: rows(tables, StateTable::JobRuns, RunId)?,
+        schedules: rows(tables, StateTable::JobSchedules, ScheduleId)?,
+    })
 }
 
 /// The spec of a run that has not ended.
-pub fn spec(tables: &impl TableReader, id: RequestId) -> Result<Option<Bytes>> {
+pub(crate) fn spec(tables: &impl TableReader, id: RunId) -> Result<Option<Bytes>> {
     tables.value(StateTable::JobSpecs, &id.0)
 }
 
-fn rows<T: Codec>(tables: &impl TableReader, table: StateTable) -> Result<BTreeMap<RequestId, T>> {
+fn rows<K: Ord, T: Codec>(
+    tables: &impl TableReader,
+    table: StateTable,
+    to_id: fn([u8; 16]) -> K,
+) -> Result<BTreeMap<K, T>> {
     let rows = tables.scan(table, &[]).map(|row| {
         let (key, value) = row?;
         let id = <[u8; 16]>::try_from(&*key).map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
-        Ok((RequestId(id), decode(table, &key, value)?))
+        Ok((to_id(id), decode(table, &key, value)?))
     });
     rows.collect()
 }

@@ -6,66 +6,115 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
-use crate::state::documents::{DocumentCommand, PART_BYTES};
+use crate::state::documents::command::{DocumentCommand, PART_BYTES};
 use crate::state::jobs::command::JobCommand;
-use crate::state::queue::element::{AttemptEnd, PeerRun, Policy, RequestLocation};
+use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 
 tagged! {
     /// One change of the state.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Command {
-        /// Stores a request. An element with the same id is not stored twice.
+        /// Stores a request. A request with the same id is not stored twice.
         Enqueue(Enqueue) = 1,
-        /// The peer that delivers the element reports how the attempt ended.
-        Complete { element: RequestId, attempt: u32, end: AttemptEnd } = 2,
-        /// The function reports how an element ended that it had accepted with 202.
-        Callback { element: RequestId, succeeded: bool } = 3,
+        /// The peer that delivers the request reports how the attempt ended.
+        Complete {
+            /// Id of the queued request.
+            id: RequestId,
+            /// Sequence number of the attempt, from its assignment.
+            attempt: u32,
+            /// Outcome of the attempt.
+            end: AttemptEnd,
+        } = 2,
+        /// The function reports the outcome of a request that it had accepted with 202.
+        Callback {
+            /// Id of the queued request.
+            id: RequestId,
+            /// True if the function reported success.
+            succeeded: bool,
+        } = 3,
         /// Runs the timers that are due at the time of the log entry.
         Due = 4,
         /// Registers a gateway process for deliveries, and releases what earlier processes of its node held.
         PeerUp(PeerRun) = 5,
-        /// Assigns no further elements to a gateway process.
+        /// Assigns no further requests to a gateway process.
         PeerDraining(PeerRun) = 6,
         /// Removes a gateway process, and releases what it held.
         PeerDown(PeerRun) = 7,
-        /// Sets how many elements of a function may run at once.
-        Budget { function: FunctionId, slots: u32 } = 8,
+        /// Sets how many requests of a function may run at once.
+        Budget {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// New concurrency limit.
+            slots: u32,
+        } = 8,
         /// Pauses or resumes the deliveries of a function.
-        Pause { function: FunctionId, paused: bool } = 9,
-        /// Requeues a dead letter, with all its tries.
+        Pause {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// True to pause, false to resume.
+            paused: bool,
+        } = 9,
+        /// Requeues a dead letter, and resets its retries.
         Replay(RequestId) = 10,
         /// Requeues up to `max` dead letters of a function, the oldest first.
-        ReplayAll { function: FunctionId, max: u32 } = 11,
-        /// Deletes an element in any phase.
+        ReplayAll {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// Maximum number of requests to change.
+            max: u32,
+        } = 11,
+        /// Deletes a request in any phase.
         Delete(RequestId) = 12,
         /// Deletes up to `max` dead letters of a function, the oldest first.
-        DeleteDead { function: FunctionId, max: u32 } = 13,
-        /// Deletes up to `max` elements of a function that wait for a slot, the oldest first.
-        Purge { function: FunctionId, max: u32 } = 14,
+        DeleteDead {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// Maximum number of requests to change.
+            max: u32,
+        } = 13,
+        /// Deletes up to `max` requests of a function that wait for a slot, the oldest first.
+        Purge {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// Maximum number of requests to change.
+            max: u32,
+        } = 14,
         /// Replaces the limits.
         Limits(QueueQuota) = 15,
         /// Changes jobs, which have a state machine of their own.
         Job(JobCommand) = 16,
-        /// Sets the log's time to the one on which the gateways' clocks agree. No other command makes it jump.
-        /// `since_ms`: the log's time when it was last correct.
-        Clock { now_ms: u64, since_ms: u64 } = 17,
+        /// Sets the log time to the one on which the gateways' clocks agree. No other command makes it jump.
+        Clock {
+            /// Agreed time in Unix milliseconds.
+            now_ms: u64,
+            /// Last log time that was known to be correct, in Unix milliseconds.
+            since_ms: u64,
+        } = 17,
         /// Changes the API document of a function.
         Document(DocumentCommand) = 18,
-        /// Makes up to `max` elements of a function that wait for a slot dead letters, the oldest first.
-        Expire { function: FunctionId, max: u32 } = 19,
+        /// Dead-letters up to `max` requests of a function that wait for a slot, the oldest first.
+        Expire {
+            /// Function whose queue changes.
+            function: FunctionId,
+            /// Maximum number of requests to change.
+            max: u32,
+        } = 19,
     }
 }
 
+/// A request to be queued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Enqueue {
-    /// Chosen by the proposer, so that a repeated proposal stores nothing twice.
+    /// Id chosen by the proposer, so that a repeated proposal stores nothing twice.
     pub id: RequestId,
+    /// Function to which the request is addressed.
     pub function: FunctionId,
+    /// Timeout and retries of the delivery.
     pub policy: Policy,
-    /// An encoded [`slimfaas_model::request::StoredRequest`].
+    /// An encoded [`slimfaas_model::request::RequestPayload`].
     pub request: Bytes,
-    /// Where the request is in the log. Not encoded: known when the command is read there.
-    pub place: RequestLocation,
+    /// Position of `request` in the log. It is not encoded, but set when the command is read from the log.
+    pub position: LogPosition,
     /// The file that the request names as its body.
     pub body_file: Option<BodyFile>,
 }
@@ -84,8 +133,8 @@ impl Codec for Enqueue {
         let request = reader.bytes()?;
         let bytes = request.len() as u64;
         // The caller adds the index of the entry.
-        let place = RequestLocation { entry: 0, offset: reader.position() as u64 - bytes, bytes };
-        Ok(Self { id, function, policy, request, place, body_file: Codec::read(reader)? })
+        let position = LogPosition { entry: 0, offset: reader.position() as u64 - bytes, bytes };
+        Ok(Self { id, function, policy, request, position, body_file: Codec::read(reader)? })
     }
 }
 
@@ -93,16 +142,19 @@ record! {
     /// Limits of the queue. They are part of the state, so that all peers decide alike whatever their options are.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct QueueQuota {
-        /// Elements of one function that are not dead.
-        pub function_elements: u64,
+        /// Maximum number of requests of one function, without dead letters.
+        pub function_requests: u64,
+        /// Maximum bytes of one function's requests, without dead letters.
         pub function_bytes: u64,
-        /// Elements of all functions, dead ones included.
-        pub total_elements: u64,
+        /// Maximum number of requests of all functions, including dead letters.
+        pub total_requests: u64,
+        /// Maximum bytes of all functions' requests, including dead letters.
         pub total_bytes: u64,
-        /// Dead letters of one function; above it the oldest are deleted.
-        pub dead_elements: u64,
+        /// Maximum number of dead letters of one function; above it the oldest are deleted.
+        pub dead_letters: u64,
+        /// Maximum bytes of one function's dead letters; above it the oldest are deleted.
         pub dead_bytes: u64,
-        /// Age at which a dead letter is deleted; zero: never.
+        /// Age in milliseconds at which a dead letter is deleted; zero means never.
         pub dead_age_ms: u64,
     }
 }
@@ -111,11 +163,11 @@ impl Default for QueueQuota {
     /// The bytes are well below the usual default size of a pod's volume.
     fn default() -> Self {
         Self {
-            function_elements: 1_000_000,
+            function_requests: 1_000_000,
             function_bytes: 4 << 30,
-            total_elements: 4_000_000,
+            total_requests: 4_000_000,
             total_bytes: 8 << 30,
-            dead_elements: 10_000,
+            dead_letters: 10_000,
             dead_bytes: 1 << 30,
             dead_age_ms: 7 * 24 * 3600 * 1000,
         }
@@ -126,13 +178,19 @@ tagged! {
     /// The result of a command, for its proposer.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Reply {
+        /// The command was applied.
         Done = 0,
-        /// Nothing was stored: over this limit.
+        /// Nothing was stored, because this limit was reached.
         Refused(Limit) = 1,
-        /// There is no such element, or it is not in the phase or attempt that the command is about. Nothing changed.
+        /// There is no such request, or it is not in the phase or attempt that the command is about. Nothing changed.
         Stale = 2,
-        /// How many elements changed, and whether there are more.
-        Changed { count: u32, more: bool } = 3,
+        /// A bulk command was applied.
+        Changed {
+            /// Number of requests that changed.
+            count: u32,
+            /// True if more requests may remain for another command.
+            more: bool,
+        } = 3,
     }
 }
 
@@ -140,34 +198,41 @@ tagged! {
     /// A limit, as named to callers.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Limit {
-        FunctionElements = 0,
+        /// Queued requests of one function.
+        FunctionRequests = 0,
+        /// Bytes queued for one function.
         FunctionBytes = 1,
-        TotalElements = 2,
+        /// Queued requests of all functions.
+        TotalRequests = 2,
+        /// Bytes queued for all functions.
         TotalBytes = 3,
         /// Queued runs of one job.
         JobRuns = 4,
         /// Queued runs of all jobs.
         AllJobRuns = 5,
+        /// Requested schedules, of one job or of all jobs.
         JobSchedules = 6,
     }
 }
 
 impl Limit {
+    /// All limits, in the order of their tags.
     pub const ALL: [Self; 7] = [
-        Self::FunctionElements,
+        Self::FunctionRequests,
         Self::FunctionBytes,
-        Self::TotalElements,
+        Self::TotalRequests,
         Self::TotalBytes,
         Self::JobRuns,
         Self::AllJobRuns,
         Self::JobSchedules,
     ];
 
+    /// Returns the name that clients see in a rejection.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::FunctionElements => "function_elements",
+            Self::FunctionRequests => "function_elements",
             Self::FunctionBytes => "function_bytes",
-            Self::TotalElements => "total_elements",
+            Self::TotalRequests => "total_elements",
             Self::TotalBytes => "total_bytes",
             Self::JobRuns => "job_runs",
             Self::AllJobRuns => "all_job_runs",
@@ -176,36 +241,43 @@ impl Limit {
     }
 }
 
-/// What applying a command causes outside of the state.
+/// An effect of a command outside the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateEffect {
-    /// The process `to` delivers the element, and completes the attempt.
+pub(crate) enum StateEffect {
+    /// The process `to` delivers the request, and completes the attempt.
     Assigned(Assignment),
     /// The process `from` may abort the attempt: its end no longer counts.
-    Revoked { element: RequestId, attempt: u32, from: PeerRun },
-    /// The element that had this file as its body is gone; every node may delete its copy.
-    BodyReleased { element: RequestId, file: BodyFile },
+    Revoked { id: RequestId, attempt: u32, from: PeerRun },
+    /// The request that had this file as its body is gone; every node may delete its copy.
+    BodyReleased { id: RequestId, file: BodyFile },
     /// A process was removed, and may not have noticed.
     PeerGone(PeerRun),
 }
 
+/// One attempt to deliver a queued request, assigned to a gateway process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
+    /// Process that makes the attempt.
     pub to: PeerRun,
-    pub element: RequestId,
+    /// Id of the queued request.
+    pub id: RequestId,
+    /// Sequence number of the attempt, which is never reused for this request.
     pub attempt: u32,
-    /// Counted from 1.
+    /// Number of the attempt among those that count against the retry policy, starting at 1.
     pub try_number: u32,
+    /// True if the retry policy allows no further attempt.
     pub is_last_try: bool,
+    /// Function to call.
     pub function: FunctionId,
-    /// From sending the request to the whole response.
+    /// Timeout from sending the request to the end of the response, in milliseconds.
     pub timeout_ms: u64,
+    /// Time at which the request was queued, in milliseconds of log time.
     pub enqueued_ms: u64,
 }
 
 impl Command {
-    /// Whether it stores what a client asks for.
-    pub(crate) fn is_new_call(&self) -> bool {
+    /// Returns whether the command stores new work for a client.
+    pub(crate) fn is_client_request(&self) -> bool {
         matches!(self, Self::Enqueue(_) | Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. }))
     }
 

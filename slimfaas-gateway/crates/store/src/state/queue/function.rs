@@ -1,41 +1,52 @@
-//! The part of a function's queue that is in memory: slots and counters, but no elements.
+//! The part of a function's queue that is in memory: slots and counters, but no requests.
 
 use slimfaas_model::codec::record;
 use slimfaas_model::function::FunctionId;
 
-use crate::state::queue::element::{QueuedRequest, RequestPhase};
+use crate::state::queue::request::{QueuedRequest, RequestPhase};
 
 record! {
-    /// Elements of one function by phase, and totals of those that are gone. Also the source of metrics and of the API.
+    /// Requests of one function by phase, and totals of those that are gone. Also the source of metrics and of the API.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct FunctionQueue {
+        /// Function to which the queue belongs.
         pub id: FunctionId,
-        /// Elements that may run or await their callback at once; zero while the function has no ready replica.
+        /// Requests that may run or await their callback at once; zero while the function has no ready replica.
         pub slots: u32,
+        /// True if an administrator has paused deliveries.
         pub paused: bool,
+        /// Requests that wait for a slot.
         pub ready: u64,
+        /// Requests with an attempt in flight.
         pub running: u64,
-        /// Accepted with 202, not yet called back. They hold their slots.
+        /// Requests that were accepted with 202 and await their callback. They hold their slots.
         pub accepted: u64,
-        /// Between two attempts.
+        /// Requests that wait for a retry delay to pass.
         pub waiting: u64,
+        /// Number of dead letters.
         pub dead: u64,
-        /// Of all that are not dead.
+        /// Bytes of all requests except dead letters.
         pub bytes: u64,
+        /// Bytes of the dead letters.
         pub dead_bytes: u64,
+        /// Cumulative counters.
         pub totals: Totals,
     }
 }
 
 record! {
-    /// Counted since the function's first element. They are reset when the function has no elements, slots or pause.
+    /// Cumulative counters of a function's queue. They are reset when the function has no requests, slots or pause.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Totals {
+        /// Requests stored.
         pub enqueued: u64,
+        /// Requests that the state machine rejected because of a limit.
         pub refused: u64,
+        /// Requests delivered successfully.
         pub succeeded: u64,
         /// Attempts that failed, timed out, or were lost.
         pub failed_attempts: u64,
+        /// Requests that became dead letters.
         pub died: u64,
         /// Dead letters deleted because of a limit.
         pub dead_dropped: u64,
@@ -43,12 +54,12 @@ record! {
 }
 
 impl FunctionQueue {
-    /// Elements that are not delivered, or not called back yet. They keep the function awake.
+    /// Requests that are not delivered, or not called back yet. They keep the function awake.
     pub fn pending(&self) -> u64 {
         self.ready + self.running + self.accepted + self.waiting
     }
 
-    /// The function has only totals, which may be reset.
+    /// Returns whether the queue has nothing but totals, and can be removed.
     pub(crate) fn is_blank(&self) -> bool {
         self.pending() == 0 && self.dead == 0 && self.slots == 0 && !self.paused
     }
@@ -57,14 +68,14 @@ impl FunctionQueue {
         !self.paused && self.running + self.accepted < u64::from(self.slots)
     }
 
-    pub(super) fn count(&mut self, element: &QueuedRequest) {
-        *self.counter(element.phase) += 1;
-        *self.byte_counter(element.phase) += element.bytes;
+    pub(super) fn count(&mut self, queued: &QueuedRequest) {
+        *self.counter(queued.phase) += 1;
+        *self.byte_counter(queued.phase) += queued.bytes;
     }
 
-    pub(super) fn discount(&mut self, element: &QueuedRequest) {
-        *self.counter(element.phase) -= 1;
-        *self.byte_counter(element.phase) -= element.bytes;
+    pub(super) fn discount(&mut self, queued: &QueuedRequest) {
+        *self.counter(queued.phase) -= 1;
+        *self.byte_counter(queued.phase) -= queued.bytes;
     }
 
     fn counter(&mut self, phase: RequestPhase) -> &mut u64 {

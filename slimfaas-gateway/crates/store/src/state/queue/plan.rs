@@ -1,8 +1,8 @@
 //! The state machine of the queue: the same commands in the same order give the same state and effects on every node.
 //!
-//! Each command costs O(log n) at any queue depth: elements are found through ordered tables, and memory holds a few
-//! numbers for each function and peer. An element is in exactly one phase and has the index rows of that phase; only
-//! `enter` and `leave` change them. Between the two the element is *detached*.
+//! Each command costs O(log n) at any queue depth: requests are found through ordered tables, and memory holds a few
+//! numbers for each function and peer. A request is in exactly one phase and has the index rows of that phase; only
+//! `enter` and `leave` change them. Between the two the request is *detached*.
 
 mod attempt;
 mod dead;
@@ -18,15 +18,15 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
-use crate::state::queue::element::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
 
-/// The approximate size of an element's rows, without its request.
-pub(crate) const ELEMENT_OVERHEAD_BYTES: u64 = 256;
+/// Approximate size of a queued request's rows, without its head and body.
+pub(crate) const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 const META_KEY: &[u8] = b"queue";
 
@@ -38,10 +38,10 @@ record! {
         clock_ms: u64,
         next_order: u64,
         next_function: u64,
-        /// Elements of all functions and phases.
-        elements: u64,
+        /// Requests of all functions and phases.
+        requests: u64,
         bytes: u64,
-        /// The peer that got the last element; ties go to the one after it.
+        /// The peer that got the last request; ties go to the one after it.
         last_assigned: u64 as fixed,
         limits: QueueQuota,
     }
@@ -49,15 +49,15 @@ record! {
 
 /// The part of the state that is in memory: what `save` wrote and `load` reads.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Queue {
+pub(crate) struct Queue {
     meta: QueueMeta,
     functions: BTreeMap<u64, FunctionQueue>,
     numbers: BTreeMap<FunctionId, u64>,
     peers: BTreeMap<u64, peers::DeliveryPeer>,
-    /// Changed since the last `save`.
+    /// Functions changed since the last `save`.
     changed_functions: BTreeSet<u64>,
     changed_peers: BTreeSet<u64>,
-    /// Elements that have succeeded since the last `save`, with all attempts.
+    /// Requests that have succeeded since the last `save`, with all attempts.
     ended: Vec<(RequestId, QueuedRequest)>,
 }
 
@@ -68,7 +68,7 @@ struct Txn<'a, T> {
 }
 
 impl Queue {
-    pub fn load(tables: &impl TableReader) -> Result<Self> {
+    pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let meta = tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default();
         let mut queue = Self { meta, ..Self::default() };
         for row in tables.scan(StateTable::Functions, &[]) {
@@ -86,7 +86,7 @@ impl Queue {
     }
 
     /// Moves the clock forward to the time of a log entry; an earlier time is ignored.
-    pub fn advance(&mut self, now_ms: u64) {
+    pub(crate) fn advance(&mut self, now_ms: u64) {
         self.meta.clock_ms = self.meta.clock_ms.max(now_ms);
     }
 
@@ -103,8 +103,8 @@ impl Queue {
         let txn = &mut Txn { tables, effects };
         match command {
             Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
-            Command::Complete { element, attempt, end } => self.complete(txn, element, attempt, end),
-            Command::Callback { element, succeeded } => self.callback(txn, element, succeeded),
+            Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end),
+            Command::Callback { id, succeeded } => self.callback(txn, id, succeeded),
             Command::Due => self.due(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),
             Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
@@ -115,11 +115,11 @@ impl Queue {
             Command::Pause { function, paused } => {
                 self.set_function(txn, function, paused, |queue| queue.paused = paused)
             }
-            Command::Replay(element) => self.replay(txn, element),
+            Command::Replay(id) => self.replay(txn, id),
             Command::ReplayAll { function, max } => {
                 self.for_first(txn, &function, max, StateTable::Dead, Self::requeue)
             }
-            Command::Delete(element) => self.delete(txn, element),
+            Command::Delete(id) => self.delete(txn, id),
             Command::DeleteDead { function, max } => {
                 self.for_first(txn, &function, max, StateTable::Dead, Self::remove)
             }
@@ -135,8 +135,8 @@ impl Queue {
         }
     }
 
-    /// Removes empty functions, and writes the changes in memory. To be called at the end of each log entry, so that all
-    /// nodes remove a function at the same entry.
+    /// Removes empty functions, and writes the changes in memory. To be called at the end of each log entry, so that
+    /// all nodes remove a function at the same entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.ended.clear();
         for number in std::mem::take(&mut self.changed_functions) {
@@ -163,20 +163,16 @@ impl Queue {
         tables.put(StateTable::Meta, META_KEY, &self.meta.to_row())
     }
 
-    pub fn limits(&self) -> QueueQuota {
-        self.meta.limits
+    /// Requests of all functions, and their bytes.
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        (self.meta.requests, self.meta.bytes)
     }
 
-    /// Elements of all functions, and their bytes.
-    pub fn totals(&self) -> (u64, u64) {
-        (self.meta.elements, self.meta.bytes)
-    }
-
-    pub fn functions(&self) -> impl Iterator<Item = &FunctionQueue> {
+    pub(crate) fn functions(&self) -> impl Iterator<Item = &FunctionQueue> {
         self.functions.values()
     }
 
-    pub fn function(&self, id: &FunctionId) -> Option<&FunctionQueue> {
+    pub(crate) fn function(&self, id: &FunctionId) -> Option<&FunctionQueue> {
         self.functions.get(self.numbers.get(id)?)
     }
 
@@ -190,21 +186,21 @@ impl Queue {
     }
 
     /// Functions changed since the last `save`, by number.
-    pub fn changed(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn changed(&self) -> impl Iterator<Item = u64> {
         self.changed_functions.iter().copied()
     }
 
-    /// Elements that have succeeded since the last `save`.
-    pub fn ended(&self) -> &[(RequestId, QueuedRequest)] {
+    /// Requests that have succeeded since the last `save`.
+    pub(crate) fn ended(&self) -> &[(RequestId, QueuedRequest)] {
         &self.ended
     }
 
     fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {
-        if txn.tables.value(StateTable::Elements, &enqueue.id.0)?.is_some() {
+        if txn.tables.value(StateTable::QueuedRequests, &enqueue.id.0)?.is_some() {
             return Ok(Reply::Done);
         }
         let body = enqueue.body_file.map_or(0, |file| file.bytes);
-        let bytes = (enqueue.request.len() as u64).saturating_add(body).saturating_add(ELEMENT_OVERHEAD_BYTES);
+        let bytes = (enqueue.request.len() as u64).saturating_add(body).saturating_add(REQUEST_OVERHEAD_BYTES);
         if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
             if let Some(number) = self.number_of(&enqueue.function) {
                 self.function_mut(number)?.totals.refused += 1;
@@ -213,13 +209,13 @@ impl Queue {
         }
         let function = self.number_for(enqueue.function);
         self.function_mut(function)?.totals.enqueued += 1;
-        self.meta.elements += 1;
+        self.meta.requests += 1;
         self.meta.bytes += bytes;
         if let Some(file) = enqueue.body_file {
             txn.tables.put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
         }
-        let mut element = QueuedRequest {
-            request: enqueue.place,
+        let mut queued = QueuedRequest {
+            position: enqueue.position,
             order: self.take_order(),
             function,
             enqueued_ms: self.meta.clock_ms,
@@ -228,11 +224,11 @@ impl Queue {
             policy: enqueue.policy,
             ..QueuedRequest::default()
         };
-        // With a free slot and no queue, the element starts without becoming ready first.
+        // With a free slot and no queue, the request starts without becoming ready first.
         let runs_at_once = self.functions.get(&function).is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
         match self.peer_for_next().filter(|_| runs_at_once) {
-            Some(peer) => self.start(txn, enqueue.id, &mut element, peer)?,
-            None => self.enter(txn, enqueue.id, &mut element, RequestPhase::Ready, None)?,
+            Some(peer) => self.start(txn, enqueue.id, &mut queued, peer)?,
+            None => self.enter(txn, enqueue.id, &mut queued, RequestPhase::Ready, None)?,
         }
         Ok(Reply::Done)
     }
@@ -242,9 +238,9 @@ impl Queue {
         let limits = &self.meta.limits;
         let exceeds = |used: u64, more: u64, limit: u64| used.saturating_add(more) > limit;
         [
-            (exceeds(pending, 1, limits.function_elements), Limit::FunctionElements),
+            (exceeds(pending, 1, limits.function_requests), Limit::FunctionRequests),
             (exceeds(pending_bytes, bytes, limits.function_bytes), Limit::FunctionBytes),
-            (exceeds(self.meta.elements, 1, limits.total_elements), Limit::TotalElements),
+            (exceeds(self.meta.requests, 1, limits.total_requests), Limit::TotalRequests),
             (exceeds(self.meta.bytes, bytes, limits.total_bytes), Limit::TotalBytes),
         ]
         .into_iter()
@@ -261,22 +257,22 @@ impl Queue {
                 return Ok(Reply::Changed { count, more: false });
             }
             let id = index::id_in(StateTable::Timers, &key, &value)?;
-            let mut element = index::element(txn.tables, id, (StateTable::Timers, &key))?;
-            match element.phase {
+            let mut queued = index::queued_request(txn.tables, id, (StateTable::Timers, &key))?;
+            match queued.phase {
                 RequestPhase::Waiting => {
-                    self.leave(txn, &mut element)?;
-                    self.enter(txn, id, &mut element, RequestPhase::Ready, None)?;
-                    self.dispatch(txn, element.function)?;
+                    self.leave(txn, &mut queued)?;
+                    self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+                    self.dispatch(txn, queued.function)?;
                 }
                 RequestPhase::Running { by, .. } => {
-                    let attempt = element.attempts;
-                    txn.effects.push(StateEffect::Revoked { element: id, attempt, from: by });
-                    self.end_attempt(txn, id, element, AttemptEnd::TimedOut)?;
+                    let attempt = queued.attempts;
+                    txn.effects.push(StateEffect::Revoked { id, attempt, from: by });
+                    self.end_attempt(txn, id, queued, AttemptEnd::TimedOut)?;
                 }
-                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, element, AttemptEnd::NoCallback)?,
-                RequestPhase::Dead { .. } => self.remove(txn, id, element)?,
+                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, queued, AttemptEnd::NoCallback)?,
+                RequestPhase::Dead { .. } => self.remove(txn, id, queued)?,
                 RequestPhase::Ready => {
-                    return Err(TableError::corrupt(StateTable::Timers, &key, "names an element without a timer"));
+                    return Err(TableError::corrupt(StateTable::Timers, &key, "names a request without a timer"));
                 }
             }
         }
@@ -291,16 +287,16 @@ impl Queue {
         let held = txn.tables.scan(StateTable::Held, &[]);
         let running = held.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
         for id in running.collect::<Result<Vec<_>>>()? {
-            let Some(mut element) = element(txn.tables, id)? else { continue };
-            if let RequestPhase::Running { started_ms, .. } = &mut element.phase {
+            let Some(mut queued) = queued_request(txn.tables, id)? else { continue };
+            if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
                 *started_ms = started_ms.saturating_add(passed);
             }
-            if let Some(time) = &mut element.timer_ms {
-                txn.tables.remove(StateTable::Timers, &pair(*time, element.order))?;
+            if let Some(time) = &mut queued.timer_ms {
+                txn.tables.remove(StateTable::Timers, &pair(*time, queued.order))?;
                 *time = time.saturating_add(passed);
-                txn.tables.put(StateTable::Timers, &pair(*time, element.order), &id.0)?;
+                txn.tables.put(StateTable::Timers, &pair(*time, queued.order), &id.0)?;
             }
-            txn.tables.put(StateTable::Elements, &id.0, &element.to_row())?;
+            txn.tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())?;
         }
         self.meta.clock_ms = now_ms;
         Ok(Reply::Done)
@@ -359,22 +355,22 @@ fn first_number(table: StateTable, key: &[u8]) -> Result<u64> {
     Ok(u64::from_be_bytes(*number))
 }
 
-/// The request of an element: in the log, or in a table if its entry was purged.
-pub fn request(tables: &impl TableReader, id: RequestId, element: &QueuedRequest) -> Result<Bytes> {
+/// Reads the encoded head and body of a queued request: from the log, or from a table if its entry was purged.
+pub(crate) fn request(tables: &impl TableReader, id: RequestId, queued: &QueuedRequest) -> Result<Bytes> {
     if let Some(request) = tables.value(StateTable::Requests, &id.0)? {
         return Ok(request);
     }
-    let content = tables.entry(element.request.entry)?;
-    let request = content.as_ref().and_then(|content| element.request.within(content));
+    let content = tables.entry(queued.position.entry)?;
+    let request = content.as_ref().and_then(|content| queued.position.within(content));
     request.ok_or_else(|| TableError::corrupt(StateTable::Requests, &id.0, "is missing"))
 }
 
-/// The stored state of an element.
-pub fn element(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
-    tables.decoded(StateTable::Elements, &id.0)
+/// The stored state of a request.
+pub(crate) fn queued_request(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
+    tables.decoded(StateTable::QueuedRequests, &id.0)
 }
 
-/// The first element from `from` on, by id, whose body is a file.
+/// The first request from `from` on, by id, whose body is a file.
 pub(crate) fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
     let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
     let id = index::id_in(StateTable::Bodies, &key, &key)?;

@@ -1,34 +1,35 @@
 //! Decides what follows the end of an attempt.
 
-use crate::state::queue::element::{AttemptEnd, Policy};
+use crate::state::queue::request::{AttemptEnd, Policy};
 
-/// Delay before an element that a peer returned unsent is assigned again, so that a function that loses its replicas does
-/// not cause a busy loop.
+/// Delay before a request that a peer returned unsent is assigned again, so that a function that loses its replicas
+/// does not cause a busy loop.
 pub(crate) const RETURNED_DELAY_MS: u64 = 100;
 
-/// Attempts of an element that are lost with their peer and do not count as tries. An element may be what crashes peers.
+/// Number of attempts that may be lost with their peer without using up a retry. It is limited because the request may
+/// be what crashes the peers.
 pub(crate) const LOSSES_FREE: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextAction {
-    /// The element is done.
+    /// The request is done.
     Done,
     /// The function responded with 202: wait for its callback.
     AwaitCallback,
-    /// Try again after this many milliseconds.
+    /// Retry after this many milliseconds.
     Retry(u64),
-    /// Repeat the same try after this many milliseconds.
+    /// Repeat the attempt after this many milliseconds, without using up a retry.
     Repeat(u64),
-    /// No try is left, or another one cannot succeed.
+    /// No retry is left, or a retry cannot succeed.
     Dead,
 }
 
-/// `tries` and `losses` include the attempt that ended. `losses`: attempts that were lost with their peer.
+/// Decides the next action. `tries` and `losses` (attempts lost with their peer) include the attempt that ended.
 pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
     match end {
         AttemptEnd::Status(202) => NextAction::AwaitCallback,
         AttemptEnd::Status(status) if policy.retry_statuses.contains(status) => retry(policy, tries),
-        // Another try would get the same response.
+        // A retry would get the same response.
         AttemptEnd::Status(400..) => NextAction::Dead,
         AttemptEnd::Status(_) | AttemptEnd::CalledBack => NextAction::Done,
         AttemptEnd::Returned => NextAction::Repeat(RETURNED_DELAY_MS),
@@ -42,7 +43,7 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
     }
 }
 
-/// Whether no retry follows the try with this number (counted from 1).
+/// Returns whether no retry follows the attempt with this number, counted from 1.
 pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
     delay(policy, try_number).is_none()
 }

@@ -11,7 +11,7 @@ use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_table::start::{StartPhase, StartTrace};
 
 use super::*;
-use crate::otlp::stats::{DropReason, ExportStats, Signal};
+use crate::export_stats::{DropReason, ExportStats, Signal};
 use crate::trace::TraceContext;
 use crate::tracer::{Message, RequestSummary, RequestTrace, TRACEPARENT, Tracer};
 
@@ -51,7 +51,7 @@ fn end(tracer: &Tracer, trace: Box<RequestTrace>, status: u16, error: Option<&'s
 fn built(tracer: &Tracer) -> Vec<Span> {
     let mut batch = SpanBatch::default();
     for ended in tracer.ended().take() {
-        let (expected, before) = (count(&ended), batch.items);
+        let (expected, before) = (ended.span_count(), batch.items);
         build(&ended, &mut batch);
         assert_eq!(batch.items - before, expected);
     }
@@ -60,6 +60,7 @@ fn built(tracer: &Tracer) -> Vec<Span> {
     let [resource_spans] = &message.resource_spans[..] else { panic!("{message:#?}") };
     let [scope_spans] = &resource_spans.scope_spans[..] else { panic!("{message:#?}") };
     assert_eq!((scope_spans.spans.len() as u64, &resource_spans.resource), (items, &Some(resource)));
+    assert_eq!(scope_spans.scope.as_ref().map(|scope| &*scope.name), Some("slimfaas-gateway"));
     scope_spans.spans.clone()
 }
 
@@ -107,7 +108,7 @@ fn a_retried_cold_start_has_a_span_for_each_step() {
 }
 
 #[test]
-fn what_fails_is_recorded_though_the_sampler_had_decided_otherwise() {
+fn records_failures_of_unsampled_traces() {
     let (tracer, _) = tracer(0.0);
     for (status, expected) in [(200, 0), (404, 0), (503, 1)] {
         let mut trace = begin(&tracer, None, clock::now());
@@ -125,7 +126,7 @@ fn what_fails_is_recorded_though_the_sampler_had_decided_otherwise() {
 }
 
 #[test]
-fn deliveries_are_children_of_the_request_that_stored_them() {
+fn deliveries_are_children_of_the_enqueuing_request() {
     let (tracer, _) = tracer(0.0);
     let mut trace = begin(&tracer, Some(CALLER), clock::now());
     let header = trace.begin_send(&Arc::from("fun")).expect("the trace is recorded");
@@ -143,7 +144,7 @@ fn deliveries_are_children_of_the_request_that_stored_them() {
 }
 
 #[test]
-fn counts_what_does_not_fit() {
+fn counts_spans_dropped_on_overload() {
     let (tracer, stats) = tracer(1.0);
     for _ in 0..4100 {
         let mut trace = begin(&tracer, None, clock::now());

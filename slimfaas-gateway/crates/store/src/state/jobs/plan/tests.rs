@@ -9,8 +9,12 @@ const JOBS: [&str; 2] = ["a", "b"];
 const JOB_MAX: u32 = 3;
 const TOTAL_MAX: u32 = 4;
 
-fn id(number: u8) -> RequestId {
-    RequestId([number; 16])
+fn id(number: u8) -> RunId {
+    RunId([number; 16])
+}
+
+fn schedule_id(number: u8) -> ScheduleId {
+    ScheduleId([number; 16])
 }
 
 fn job(number: u8) -> FunctionId {
@@ -22,10 +26,10 @@ fn new_run(number: u8) -> NewRun {
     NewRun { id: id(number), job: job(number), spec, ttl_ms: 1000, job_max: JOB_MAX, total_max: TOTAL_MAX }
 }
 
-/// A list, searched from one end to the other.
+/// A model of the jobs that uses linear search.
 #[derive(Default)]
 struct Model {
-    /// In the order in which they came: id, job, phase by name.
+    /// Id, job and phase name of each run, in order of arrival.
     runs: Vec<(u8, FunctionId, &'static str)>,
     /// Id, job, last, whether it was requested.
     schedules: Vec<(u8, FunctionId, u64, bool)>,
@@ -71,8 +75,8 @@ impl Model {
     fn apply(&mut self, step: &Step, now_ms: u64) -> Reply {
         match *step {
             Step::Run(number) => self.run(number, job(number)),
-            Step::Start(number, parallel) => match self.runs.iter().find(|run| run.0 == number).cloned() {
-                Some((_, job, "queued")) if self.holding(&job) < parallel as usize => {
+            Step::Start(number, concurrency) => match self.runs.iter().find(|run| run.0 == number).cloned() {
+                Some((_, job, "queued")) if self.holding(&job) < concurrency as usize => {
                     self.step(number, &["queued"], "started")
                 }
                 _ => Reply::Stale,
@@ -147,7 +151,7 @@ impl Step {
     fn command(&self, now_ms: u64) -> JobCommand {
         match *self {
             Self::Run(number) => JobCommand::Run(new_run(number)),
-            Self::Start(number, parallel) => JobCommand::Start { id: id(number), parallel },
+            Self::Start(number, concurrency) => JobCommand::Start { id: id(number), concurrency },
             Self::Created(number) => JobCommand::Created { id: id(number) },
             Self::Finish(number, well) => {
                 let end = if well { RunEnd::Succeeded } else { RunEnd::failed("exit code 1") };
@@ -160,13 +164,13 @@ impl Step {
             }
             Self::Schedule(number) => {
                 let spec = Bytes::from_static(b"{}");
-                JobCommand::Schedule { id: id(number), job: job(number), spec, job_max: 1, total_max: 10 }
+                JobCommand::Schedule { id: schedule_id(number), job: job(number), spec, job_max: 1, total_max: 10 }
             }
-            Self::See(number) => JobCommand::See { id: id(number), job: job(number) },
-            Self::Unschedule(number) => JobCommand::Unschedule { id: id(number) },
+            Self::See(number) => JobCommand::See { id: schedule_id(number), job: job(number) },
+            Self::Unschedule(number) => JobCommand::Unschedule { id: schedule_id(number) },
             Self::Fire(number, back_ms, run) => {
                 let planned_ms = now_ms.saturating_sub(back_ms);
-                JobCommand::Fire { schedule: id(number), planned_ms, run: Some(new_run(run)) }
+                JobCommand::Fire { schedule: schedule_id(number), planned_ms, run: Some(new_run(run)) }
             }
         }
     }
@@ -176,7 +180,7 @@ fn steps() -> impl Strategy<Value = Step> {
     let number = 0..12_u8;
     prop_oneof![
         4 => number.clone().prop_map(Step::Run),
-        4 => (number.clone(), 0..4_u32).prop_map(|(number, parallel)| Step::Start(number, parallel)),
+        4 => (number.clone(), 0..4_u32).prop_map(|(number, concurrency)| Step::Start(number, concurrency)),
         2 => number.clone().prop_map(Step::Created),
         2 => (number.clone(), any::<bool>()).prop_map(|(number, well)| Step::Finish(number, well)),
         1 => number.clone().prop_map(Step::Delete),
@@ -211,7 +215,7 @@ proptest! {
         }
         prop_assert_eq!(&JobRegistry::load(&tables).unwrap(), &jobs);
         let shown = view(&tables).unwrap();
-        let mut in_order: Vec<(&RequestId, &JobRun)> = shown.runs.iter().collect();
+        let mut in_order: Vec<(&RunId, &JobRun)> = shown.runs.iter().collect();
         in_order.sort_by_key(|(_, run)| run.order);
         let runs: Vec<_> = in_order.iter().map(|(id, run)| (id.0[0], run.job.clone(), phase(run))).collect();
         prop_assert_eq!(runs, model.runs.clone());
@@ -238,15 +242,15 @@ fn fires_each_instant_once_and_none_in_the_future() {
     cov_mark::check!(schedule_does_not_fire_twice);
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
     let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    let fire = |planned_ms, run| JobCommand::Fire { schedule: id(9), planned_ms, run: Some(new_run(run)) };
-    assert_eq!(apply(JobCommand::See { id: id(9), job: job(0) }, 1000), Reply::Done);
+    let fire = |planned_ms, run| JobCommand::Fire { schedule: schedule_id(9), planned_ms, run: Some(new_run(run)) };
+    assert_eq!(apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 1000), Reply::Done);
     assert_eq!(apply(fire(1000, 0), 1500), Reply::Stale, "it was before the schedule");
     assert_eq!(apply(fire(2000, 0), 1999), Reply::Stale, "it has not come");
     assert_eq!(apply(fire(2000, 0), 2000), Reply::Done);
     assert_eq!(apply(fire(2000, 2), 2000), Reply::Stale, "another leader, another run");
     assert_eq!(apply(fire(1999, 2), 9000), Reply::Stale, "an instant before the last");
     // Seen again: nothing changes.
-    assert_eq!(apply(JobCommand::See { id: id(9), job: job(0) }, 5000), Reply::Stale);
+    assert_eq!(apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 5000), Reply::Stale);
     assert_eq!(apply(fire(3000, 2), 5000), Reply::Done);
     assert_eq!(view(&tables).unwrap().runs.len(), 2);
 }
@@ -255,16 +259,16 @@ fn fires_each_instant_once_and_none_in_the_future() {
 fn rejects_runs_over_the_limit_and_fires_later() {
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
     let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    apply(JobCommand::See { id: id(9), job: job(0) }, 1);
+    apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 1);
     for number in [0, 2, 4] {
         assert_eq!(apply(JobCommand::Run(new_run(number)), 1), Reply::Done);
     }
     assert_eq!(apply(JobCommand::Run(new_run(6)), 1), Reply::Refused(Limit::JobRuns));
     assert_eq!(apply(JobCommand::Run(new_run(1)), 1), Reply::Done);
     assert_eq!(apply(JobCommand::Run(new_run(3)), 1), Reply::Refused(Limit::AllJobRuns));
-    let fire = || JobCommand::Fire { schedule: id(9), planned_ms: 5, run: Some(new_run(8)) };
+    let fire = || JobCommand::Fire { schedule: schedule_id(9), planned_ms: 5, run: Some(new_run(8)) };
     assert_eq!(apply(fire(), 9), Reply::Refused(Limit::JobRuns));
-    assert_eq!(apply(JobCommand::Start { id: id(0), parallel: 1 }, 10), Reply::Done);
+    assert_eq!(apply(JobCommand::Start { id: id(0), concurrency: 1 }, 10), Reply::Done);
     assert_eq!(apply(fire(), 11), Reply::Done);
 }
 
@@ -272,8 +276,8 @@ fn rejects_runs_over_the_limit_and_fires_later() {
 fn schedules_fire_again_after_a_clock_that_was_ahead() {
     const MONTH: u64 = 30 * AHEAD_MAX_MS;
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let fire = |planned_ms, run| JobCommand::Fire { schedule: id(9), planned_ms, run: Some(new_run(run)) };
-    let see = |number| JobCommand::See { id: id(number), job: job(0) };
+    let fire = |planned_ms, run| JobCommand::Fire { schedule: schedule_id(9), planned_ms, run: Some(new_run(run)) };
+    let see = |number| JobCommand::See { id: schedule_id(number), job: job(0) };
     assert_eq!(jobs.apply(see(8), 1000, &mut tables).unwrap(), Reply::Done);
     assert_eq!(jobs.apply(see(9), 1000, &mut tables).unwrap(), Reply::Done);
     assert_eq!(jobs.apply(fire(MONTH, 0), MONTH, &mut tables).unwrap(), Reply::Done);
@@ -281,7 +285,7 @@ fn schedules_fire_again_after_a_clock_that_was_ahead() {
     let before = generation(&tables).unwrap();
     jobs.correct_schedules(5000, MONTH, &mut tables).unwrap();
     assert!(generation(&tables).unwrap() > before, "the worker looks again");
-    let last = |number| view(&tables).unwrap().schedules[&id(number)].last_ms;
+    let last = |number| view(&tables).unwrap().schedules[&schedule_id(number)].last_ms;
     assert_eq!((last(8), last(9)), (1000, 5000));
     assert_eq!(JobRegistry::load(&tables).unwrap(), jobs);
     assert_eq!(jobs.apply(fire(5000, 2), MONTH, &mut tables).unwrap(), Reply::Stale);
@@ -291,10 +295,10 @@ fn schedules_fire_again_after_a_clock_that_was_ahead() {
 #[test]
 fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let see = |number| JobCommand::See { id: id(number), job: job(0) };
+    let see = |number| JobCommand::See { id: schedule_id(number), job: job(0) };
     jobs.apply(see(8), 1000, &mut tables).unwrap();
     jobs.apply(see(9), 2000, &mut tables).unwrap();
     jobs.correct_schedules(9000, 1500, &mut tables).unwrap();
-    let last = |number| view(&tables).unwrap().schedules[&id(number)].last_ms;
+    let last = |number| view(&tables).unwrap().schedules[&schedule_id(number)].last_ms;
     assert_eq!((last(8), last(9)), (1000, 9000));
 }

@@ -1,54 +1,54 @@
-//! Attempts: which element runs next on which peer, and what follows the end of an attempt.
+//! Attempts: which request runs next on which peer, and what follows the end of an attempt.
 
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
-use crate::state::queue::element::{AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestPhase};
+use crate::state::queue::request::{AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestPhase};
 use crate::state::queue::retry::{self, NextAction};
 use crate::state::tables::{Result, StateTable, Tables};
 
-/// Peers enforce the timeout of an attempt themselves, after up to 130 seconds in which they fetch its body and wait for a
-/// slot. If none has reported an end this long after the timeout, the attempt was lost. The attempts of a peer that is
-/// gone end earlier.
+/// Peers enforce the timeout of an attempt themselves, after up to 130 seconds in which they fetch its body and wait
+/// for a slot. If none has reported an end this long after the timeout, the attempt was lost. The attempts of a peer
+/// that is gone end earlier.
 pub(super) const LEASE_GRACE_MS: u64 = 180_000;
 
 impl Queue {
-    /// Starts ready elements of a function while it has free slots.
+    /// Starts ready requests of a function while it has free slots.
     pub(super) fn dispatch(&mut self, txn: &mut Txn<'_, impl Tables>, function: u64) -> Result<()> {
         while self.functions.get(&function).is_some_and(|queue| queue.ready > 0 && queue.has_free_slot()) {
             let Some(peer) = self.peer_for_next() else { return Ok(()) };
-            let Some((id, mut element)) = index::first_under(txn.tables, StateTable::Ready, function)? else {
+            let Some((id, mut queued)) = index::first_under(txn.tables, StateTable::Ready, function)? else {
                 return Ok(());
             };
-            self.leave(txn, &mut element)?;
-            self.start(txn, id, &mut element, peer)?;
+            self.leave(txn, &mut queued)?;
+            self.start(txn, id, &mut queued, peer)?;
         }
         Ok(())
     }
 
-    /// Assigns a detached element to a peer.
+    /// Assigns a detached request to a peer.
     pub(super) fn start(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        element: &mut QueuedRequest,
+        queued: &mut QueuedRequest,
         by: PeerRun,
     ) -> Result<()> {
-        element.attempts += 1;
-        element.tries += 1;
-        let lease = self.meta.clock_ms.saturating_add(element.policy.timeout_ms).saturating_add(LEASE_GRACE_MS);
-        self.enter(txn, id, element, RequestPhase::Running { by, started_ms: self.meta.clock_ms }, Some(lease))?;
-        let function = self.function_mut(element.function)?.id.clone();
+        queued.attempts += 1;
+        queued.tries += 1;
+        let lease = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms).saturating_add(LEASE_GRACE_MS);
+        self.enter(txn, id, queued, RequestPhase::Running { by, started_ms: self.meta.clock_ms }, Some(lease))?;
+        let function = self.function_mut(queued.function)?.id.clone();
         txn.effects.push(StateEffect::Assigned(Assignment {
             to: by,
-            element: id,
-            attempt: element.attempts,
-            try_number: element.tries,
-            is_last_try: retry::is_last(&element.policy, element.tries),
+            id,
+            attempt: queued.attempts,
+            try_number: queued.tries,
+            is_last_try: retry::is_last(&queued.policy, queued.tries),
             function,
-            timeout_ms: element.policy.timeout_ms,
-            enqueued_ms: element.enqueued_ms,
+            timeout_ms: queued.policy.timeout_ms,
+            enqueued_ms: queued.enqueued_ms,
         }));
         Ok(())
     }
@@ -60,63 +60,57 @@ impl Queue {
         attempt: u32,
         end: AttemptEnd,
     ) -> Result<Reply> {
-        let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
+        let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
         let is_reported_by_peer =
             matches!(end, AttemptEnd::Status(_) | AttemptEnd::TimedOut | AttemptEnd::Failed(_) | AttemptEnd::Returned);
-        if !is_reported_by_peer || element.attempts != attempt || !matches!(element.phase, RequestPhase::Running { .. })
-        {
+        if !is_reported_by_peer || queued.attempts != attempt || !matches!(queued.phase, RequestPhase::Running { .. }) {
             return Ok(Reply::Stale);
         }
-        self.end_attempt(txn, id, element, end)?;
+        self.end_attempt(txn, id, queued, end)?;
         Ok(Reply::Done)
     }
 
     /// A callback may overtake the end of its own attempt. It may also arrive after the attempt timed out: then success
     /// still cancels the next attempt.
     pub(super) fn callback(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId, succeeded: bool) -> Result<Reply> {
-        let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
-        match element.phase {
+        let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
+        match queued.phase {
             RequestPhase::Running { by, .. } => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
-                txn.effects.push(StateEffect::Revoked { element: id, attempt: element.attempts, from: by });
+                txn.effects.push(StateEffect::Revoked { id, attempt: queued.attempts, from: by });
             }
             RequestPhase::Accepted { .. } => {}
             RequestPhase::Ready | RequestPhase::Waiting if succeeded => {
                 cov_mark::hit!(late_success_spares_an_attempt);
-                let function = element.function;
+                let function = queued.function;
                 self.function_mut(function)?.totals.succeeded += 1;
-                self.ended.push((id, element.clone()));
-                self.remove(txn, id, element)?;
+                self.ended.push((id, queued.clone()));
+                self.remove(txn, id, queued)?;
                 return Ok(Reply::Done);
             }
             RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(Reply::Stale),
         }
-        self.end_attempt(
-            txn,
-            id,
-            element,
-            if succeeded { AttemptEnd::CalledBack } else { AttemptEnd::CallbackFailed },
-        )?;
+        self.end_attempt(txn, id, queued, if succeeded { AttemptEnd::CalledBack } else { AttemptEnd::CallbackFailed })?;
         Ok(Reply::Done)
     }
 
-    /// Ends the attempt of a running or accepted element, and assigns its slot to the next element.
+    /// Ends the attempt of a running or accepted request, and assigns its slot to the next request.
     pub(super) fn end_attempt(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        mut element: QueuedRequest,
+        mut queued: QueuedRequest,
         end: AttemptEnd,
     ) -> Result<()> {
-        let (node, started_ms) = match element.phase {
+        let (node, started_ms) = match queued.phase {
             RequestPhase::Running { by, started_ms } => (by.node, started_ms),
             RequestPhase::Accepted { node, started_ms } => (node, started_ms),
             RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(()),
         };
-        self.leave(txn, &mut element)?;
-        element.losses += u32::from(end == AttemptEnd::PeerLost);
-        let next = retry::decide(&element.policy, element.tries, element.losses, &end);
-        let totals = &mut self.function_mut(element.function)?.totals;
+        self.leave(txn, &mut queued)?;
+        queued.losses += u32::from(end == AttemptEnd::PeerLost);
+        let next = retry::decide(&queued.policy, queued.tries, queued.losses, &end);
+        let totals = &mut self.function_mut(queued.function)?.totals;
         match next {
             NextAction::Done => totals.succeeded += 1,
             NextAction::Retry(_) | NextAction::Dead => totals.failed_attempts += 1,
@@ -124,42 +118,42 @@ impl Queue {
             NextAction::AwaitCallback => {}
         }
         if next != NextAction::AwaitCallback && end != AttemptEnd::Returned {
-            let try_number = element.tries;
-            element.remember(AttemptRecord { try_number, node, started_ms, ended_ms: self.meta.clock_ms, end });
+            let try_number = queued.tries;
+            queued.remember(AttemptRecord { try_number, node, started_ms, ended_ms: self.meta.clock_ms, end });
         }
         match next {
             NextAction::Done => {
-                self.erase(txn, id, &element)?;
-                let function = element.function;
-                self.ended.push((id, element));
+                self.erase(txn, id, &queued)?;
+                let function = queued.function;
+                self.ended.push((id, queued));
                 return self.dispatch(txn, function);
             }
             NextAction::AwaitCallback => {
                 // Not from the start of the attempt, which may have waited for a slot.
-                let deadline = self.meta.clock_ms.saturating_add(element.policy.timeout_ms);
-                self.enter(txn, id, &mut element, RequestPhase::Accepted { node, started_ms }, Some(deadline))?;
+                let deadline = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms);
+                self.enter(txn, id, &mut queued, RequestPhase::Accepted { node, started_ms }, Some(deadline))?;
             }
-            NextAction::Retry(delay) => self.enter_later(txn, id, &mut element, delay)?,
+            NextAction::Retry(delay) => self.enter_later(txn, id, &mut queued, delay)?,
             NextAction::Repeat(delay) => {
-                element.tries -= 1;
-                self.enter_later(txn, id, &mut element, delay)?;
+                queued.tries -= 1;
+                self.enter_later(txn, id, &mut queued, delay)?;
             }
-            NextAction::Dead => self.dead_letter(txn, id, &mut element)?,
+            NextAction::Dead => self.dead_letter(txn, id, &mut queued)?,
         }
-        self.dispatch(txn, element.function)
+        self.dispatch(txn, queued.function)
     }
 
     fn enter_later(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        element: &mut QueuedRequest,
+        queued: &mut QueuedRequest,
         delay_ms: u64,
     ) -> Result<()> {
         if delay_ms == 0 {
-            return self.enter(txn, id, element, RequestPhase::Ready, None);
+            return self.enter(txn, id, queued, RequestPhase::Ready, None);
         }
         let due = self.meta.clock_ms.saturating_add(delay_ms);
-        self.enter(txn, id, element, RequestPhase::Waiting, Some(due))
+        self.enter(txn, id, queued, RequestPhase::Waiting, Some(due))
     }
 }

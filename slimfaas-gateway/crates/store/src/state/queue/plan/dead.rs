@@ -5,86 +5,86 @@ use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::command::{Reply, StateEffect};
-use crate::state::queue::element::{QueuedRequest, RequestPhase};
+use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
 impl Queue {
-    /// Makes a detached element a dead letter. Above the limits, the oldest dead letters are deleted.
+    /// Makes a detached request a dead letter. Above the limits, the oldest dead letters are deleted.
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        element: &mut QueuedRequest,
+        queued: &mut QueuedRequest,
     ) -> Result<()> {
         let phase = RequestPhase::Dead { since_ms: self.meta.clock_ms, order: self.take_order() };
         let age = self.meta.limits.dead_age_ms;
         let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
-        self.enter(txn, id, element, phase, expiry)?;
-        self.function_mut(element.function)?.totals.died += 1;
-        while self.has_too_many_dead(element.function) {
-            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, element.function)? else {
+        self.enter(txn, id, queued, phase, expiry)?;
+        self.function_mut(queued.function)?.totals.died += 1;
+        while self.has_too_many_dead(queued.function) {
+            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, queued.function)? else {
                 break;
             };
             cov_mark::hit!(oldest_dead_letter_makes_room);
             self.remove(txn, oldest, dead)?;
-            self.function_mut(element.function)?.totals.dead_dropped += 1;
+            self.function_mut(queued.function)?.totals.dead_dropped += 1;
         }
         Ok(())
     }
 
-    /// Makes an element that waits for a slot a dead letter.
+    /// Dead-letters a request that waits for a slot.
     pub(super) fn expire(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        mut element: QueuedRequest,
+        mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut element)?;
-        self.dead_letter(txn, id, &mut element)
+        self.leave(txn, &mut queued)?;
+        self.dead_letter(txn, id, &mut queued)
     }
 
     fn has_too_many_dead(&self, function: u64) -> bool {
         let limits = &self.meta.limits;
         // A single dead letter above the limit of bytes is kept until there is another one.
-        let exceeds = |dead: u64, bytes: u64| dead > limits.dead_elements || dead > 1 && bytes > limits.dead_bytes;
+        let exceeds = |dead: u64, bytes: u64| dead > limits.dead_letters || dead > 1 && bytes > limits.dead_bytes;
         self.functions.get(&function).is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes))
     }
 
     pub(super) fn replay(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
-        match super::element(txn.tables, id)? {
-            Some(element) if matches!(element.phase, RequestPhase::Dead { .. }) => {
-                self.requeue(txn, id, element)?;
+        match super::queued_request(txn.tables, id)? {
+            Some(queued) if matches!(queued.phase, RequestPhase::Dead { .. }) => {
+                self.requeue(txn, id, queued)?;
                 Ok(Reply::Done)
             }
             _ => Ok(Reply::Stale),
         }
     }
 
-    /// Resets the tries, and keeps the history.
+    /// Makes a dead letter ready again. Resets its retries, and keeps its history.
     pub(super) fn requeue(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        mut element: QueuedRequest,
+        mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut element)?;
-        (element.tries, element.losses) = (0, 0);
-        self.enter(txn, id, &mut element, RequestPhase::Ready, None)?;
-        self.dispatch(txn, element.function)
+        self.leave(txn, &mut queued)?;
+        (queued.tries, queued.losses) = (0, 0);
+        self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+        self.dispatch(txn, queued.function)
     }
 
     pub(super) fn delete(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
-        let Some(element) = super::element(txn.tables, id)? else { return Ok(Reply::Stale) };
-        if let RequestPhase::Running { by, .. } = element.phase {
-            txn.effects.push(StateEffect::Revoked { element: id, attempt: element.attempts, from: by });
+        let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
+        if let RequestPhase::Running { by, .. } = queued.phase {
+            txn.effects.push(StateEffect::Revoked { id, attempt: queued.attempts, from: by });
         }
-        let function = element.function;
-        self.remove(txn, id, element)?;
+        let function = queued.function;
+        self.remove(txn, id, queued)?;
         self.dispatch(txn, function)?;
         Ok(Reply::Done)
     }
 
-    /// Calls `act`, which removes an element from the index, for the first `max` elements of a function in `table`.
+    /// Calls `act`, which removes a request from the index, for the first `max` requests of a function in `table`.
     pub(super) fn for_first<T: Tables>(
         &mut self,
         txn: &mut Txn<'_, T>,
@@ -96,7 +96,7 @@ impl Queue {
         let Some(number) = self.number_of(function) else { return Ok(Reply::Changed { count: 0, more: false }) };
         for count in 0..max {
             match index::first_under(txn.tables, table, number)? {
-                Some((id, element)) => act(self, txn, id, element)?,
+                Some((id, queued)) => act(self, txn, id, queued)?,
                 None => return Ok(Reply::Changed { count, more: false }),
             }
         }

@@ -1,108 +1,109 @@
-//! The index rows and counters of an element's phase.
+//! The index rows and counters of a request's phase.
 
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn};
 use crate::state::queue::command::StateEffect;
-use crate::state::queue::element::{QueuedRequest, RequestPhase};
+use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
-    /// Detaches the element from its phase. Its own row is unchanged: the caller must `enter` another phase or `erase` it.
-    pub(super) fn leave(&mut self, txn: &mut Txn<'_, impl Tables>, element: &mut QueuedRequest) -> Result<()> {
-        self.function_mut(element.function)?.discount(element);
-        match element.phase {
-            RequestPhase::Ready => txn.tables.remove(StateTable::Ready, &pair(element.function, element.order))?,
+    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter` another phase or `erase`
+    /// it.
+    pub(super) fn leave(&mut self, txn: &mut Txn<'_, impl Tables>, queued: &mut QueuedRequest) -> Result<()> {
+        self.function_mut(queued.function)?.discount(queued);
+        match queued.phase {
+            RequestPhase::Ready => txn.tables.remove(StateTable::Ready, &pair(queued.function, queued.order))?,
             RequestPhase::Running { by, .. } => {
-                txn.tables.remove(StateTable::Held, &pair(by.node, element.order))?;
+                txn.tables.remove(StateTable::Held, &pair(by.node, queued.order))?;
                 self.count_running(by, -1);
             }
-            RequestPhase::Dead { order, .. } => txn.tables.remove(StateTable::Dead, &pair(element.function, order))?,
+            RequestPhase::Dead { order, .. } => txn.tables.remove(StateTable::Dead, &pair(queued.function, order))?,
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
-        if let Some(time) = element.timer_ms.take() {
-            txn.tables.remove(StateTable::Timers, &pair(time, element.order))?;
+        if let Some(time) = queued.timer_ms.take() {
+            txn.tables.remove(StateTable::Timers, &pair(time, queued.order))?;
         }
         Ok(())
     }
 
-    /// Puts a detached element into a phase, and writes it.
+    /// Puts a detached request into a phase, and writes it.
     pub(super) fn enter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        element: &mut QueuedRequest,
+        queued: &mut QueuedRequest,
         phase: RequestPhase,
         timer_ms: Option<u64>,
     ) -> Result<()> {
-        element.phase = phase;
-        element.timer_ms = timer_ms;
-        self.function_mut(element.function)?.count(element);
+        queued.phase = phase;
+        queued.timer_ms = timer_ms;
+        self.function_mut(queued.function)?.count(queued);
         match phase {
-            RequestPhase::Ready => txn.tables.put(StateTable::Ready, &pair(element.function, element.order), &id.0)?,
+            RequestPhase::Ready => txn.tables.put(StateTable::Ready, &pair(queued.function, queued.order), &id.0)?,
             RequestPhase::Running { by, .. } => {
-                txn.tables.put(StateTable::Held, &pair(by.node, element.order), &id.0)?;
+                txn.tables.put(StateTable::Held, &pair(by.node, queued.order), &id.0)?;
                 self.meta.last_assigned = by.node;
                 self.count_running(by, 1);
             }
             RequestPhase::Dead { order, .. } => {
-                txn.tables.put(StateTable::Dead, &pair(element.function, order), &id.0)?
+                txn.tables.put(StateTable::Dead, &pair(queued.function, order), &id.0)?
             }
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(time) = timer_ms {
-            txn.tables.put(StateTable::Timers, &pair(time, element.order), &id.0)?;
+            txn.tables.put(StateTable::Timers, &pair(time, queued.order), &id.0)?;
         }
-        txn.tables.put(StateTable::Elements, &id.0, &element.to_row())
+        txn.tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())
     }
 
-    /// Deletes an element in any phase.
+    /// Deletes a request in any phase.
     pub(super) fn remove(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        mut element: QueuedRequest,
+        mut queued: QueuedRequest,
     ) -> Result<()> {
-        self.leave(txn, &mut element)?;
-        self.erase(txn, id, &element)
+        self.leave(txn, &mut queued)?;
+        self.erase(txn, id, &queued)
     }
 
-    /// Deletes a detached element.
+    /// Deletes a detached request.
     pub(super) fn erase(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        element: &QueuedRequest,
+        queued: &QueuedRequest,
     ) -> Result<()> {
-        txn.tables.remove(StateTable::Elements, &id.0)?;
-        txn.tables.forget_request(&id.0, element.request.entry)?;
-        self.meta.elements -= 1;
-        self.meta.bytes -= element.bytes;
-        if let Some(file) = element.body_file {
+        txn.tables.remove(StateTable::QueuedRequests, &id.0)?;
+        txn.tables.forget_request(&id.0, queued.position.entry)?;
+        self.meta.requests -= 1;
+        self.meta.bytes -= queued.bytes;
+        if let Some(file) = queued.body_file {
             txn.tables.remove(StateTable::Bodies, &id.0)?;
-            txn.effects.push(StateEffect::BodyReleased { element: id, file });
+            txn.effects.push(StateEffect::BodyReleased { id, file });
         }
         Ok(())
     }
 }
 
-/// The element that an index row names.
-pub(super) fn element(
+/// The request that an index row names.
+pub(super) fn queued_request(
     tables: &impl TableReader,
     id: RequestId,
     named_by: (StateTable, &[u8]),
 ) -> Result<QueuedRequest> {
     let (table, key) = named_by;
-    super::element(tables, id)?.ok_or_else(|| TableError::corrupt(table, key, "names a missing element"))
+    super::queued_request(tables, id)?.ok_or_else(|| TableError::corrupt(table, key, "names a missing request"))
 }
 
 pub(super) fn id_in(table: StateTable, key: &[u8], value: &[u8]) -> Result<RequestId> {
-    let id = value.try_into().map_err(|_length| TableError::corrupt(table, key, "does not hold an element's id"))?;
+    let id = value.try_into().map_err(|_length| TableError::corrupt(table, key, "does not hold a request's id"))?;
     Ok(RequestId(id))
 }
 
-/// The first element of an index under `prefix`.
+/// The first request of an index under `prefix`.
 pub(super) fn first_under(
     tables: &impl TableReader,
     table: StateTable,
@@ -114,5 +115,5 @@ pub(super) fn first_under(
         return Ok(None);
     }
     let id = id_in(table, &key, &value)?;
-    Ok(Some((id, element(tables, id, (table, &key))?)))
+    Ok(Some((id, queued_request(tables, id, (table, &key))?)))
 }

@@ -1,10 +1,10 @@
-//! The gateway processes that deliver: selection for the next element, and release of the elements of a lost one.
+//! The gateway processes that deliver: selection for the next request, and release of the requests of a lost one.
 
 use slimfaas_model::codec::{fixed, record};
 
 use super::{Queue, Txn, index};
 use crate::state::queue::command::{Reply, StateEffect};
-use crate::state::queue::element::{AttemptEnd, PeerRun};
+use crate::state::queue::request::{AttemptEnd, PeerRun};
 use crate::state::tables::{Result, StateTable, Tables};
 
 record! {
@@ -12,25 +12,25 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(super) struct DeliveryPeer {
         incarnation: u64 as fixed,
-        /// It is shutting down, and gets no more elements.
+        /// True if the process is shutting down, and gets no more requests.
         is_draining: bool,
-        /// Elements that it is delivering.
+        /// Number of requests that the process is delivering.
         running: u64,
     }
 }
 
 impl Queue {
-    /// Whether the process is registered.
+    /// Returns whether the process is registered.
     pub(crate) fn is_up(&self, run: PeerRun) -> bool {
         self.peers.get(&run.node).is_some_and(|peer| peer.incarnation == run.incarnation)
     }
 
     /// The registered processes.
-    pub fn peers(&self) -> impl Iterator<Item = PeerRun> {
+    pub(crate) fn peers(&self) -> impl Iterator<Item = PeerRun> {
         self.peers.iter().map(|(node, peer)| PeerRun { node: *node, incarnation: peer.incarnation })
     }
 
-    /// The peer with the fewest elements; among equals, the one after the last assigned.
+    /// The peer with the fewest requests; among equals, the one after the last assigned.
     pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
         let after_last = |node: u64| node <= self.meta.last_assigned;
         let able = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
@@ -76,14 +76,14 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    /// Removes a node's process, and assigns its elements to other peers.
+    /// Removes a node's process, and assigns its requests to other peers.
     fn release(&mut self, txn: &mut Txn<'_, impl Tables>, node: u64) -> Result<()> {
         if self.peers.remove(&node).is_none() {
             return Ok(());
         }
         self.changed_peers.insert(node);
-        while let Some((id, element)) = index::first_under(txn.tables, StateTable::Held, node)? {
-            self.end_attempt(txn, id, element, AttemptEnd::PeerLost)?;
+        while let Some((id, queued)) = index::first_under(txn.tables, StateTable::Held, node)? {
+            self.end_attempt(txn, id, queued, AttemptEnd::PeerLost)?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use slimfaas_model::request::BodyFile;
 
 use super::*;
 use crate::state::queue::command::Assignment;
-use crate::state::queue::element::{PeerRun, Policy, RequestLocation};
+use crate::state::queue::request::{LogPosition, PeerRun, Policy};
 use crate::state::tables::pair;
 use crate::state::tables::tests::MemoryTables;
 
@@ -29,8 +29,8 @@ impl Machine {
     fn assigned(&mut self, now_ms: u64, command: Command) -> Vec<(u8, u32, bool)> {
         let (_, effects) = self.apply(now_ms, command);
         let assigned = effects.into_iter().filter_map(|effect| match effect {
-            StateEffect::Assigned(Assignment { element, try_number, is_last_try, .. }) => {
-                Some((element.0[15], try_number, is_last_try))
+            StateEffect::Assigned(Assignment { id, try_number, is_last_try, .. }) => {
+                Some((id.0[15], try_number, is_last_try))
             }
             _ => None,
         });
@@ -60,13 +60,13 @@ fn enqueue(number: u8, name: &str) -> Command {
         function: function(name),
         policy,
         request,
-        place: RequestLocation::default(),
+        position: LogPosition::default(),
         body_file: None,
     })
 }
 
 fn complete(number: u8, attempt: u32, status: u16) -> Command {
-    Command::Complete { element: id(number), attempt, end: AttemptEnd::Status(status) }
+    Command::Complete { id: id(number), attempt, end: AttemptEnd::Status(status) }
 }
 
 fn up(node: u64) -> Command {
@@ -90,14 +90,14 @@ fn retries_until_dead_and_replays() {
     assert_eq!(machine.assigned(620, Command::Due), [(1, 3, true)]);
     machine.apply(630, complete(1, 3, 500));
     assert_eq!((machine.of("a").dead, machine.of("a").pending()), (1, 0));
-    let dead = element(&machine.tables, id(1)).unwrap().unwrap();
+    let dead = queued_request(&machine.tables, id(1)).unwrap().unwrap();
     let history: Vec<_> = dead.history.iter().map(|attempt| (attempt.try_number, attempt.ended_ms)).collect();
     assert_eq!(history, [(1, 10), (2, 220), (3, 630)]);
     assert_eq!(machine.assigned(700, Command::Replay(id(1))), [(1, 1, false)]);
     assert_eq!(machine.apply(701, complete(1, 3, 200)).0, Reply::Stale);
     assert_eq!(machine.apply(701, complete(1, 4, 200)).0, Reply::Done);
     assert_eq!(machine.queue.totals(), (0, 0));
-    assert_eq!(machine.tables.count(StateTable::Elements), 0);
+    assert_eq!(machine.tables.count(StateTable::QueuedRequests), 0);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn assigns_in_order_of_arrival_to_all_peers() {
     let to: Vec<_> = effects
         .into_iter()
         .map(|effect| match effect {
-            StateEffect::Assigned(assignment) => (assignment.element.0[15], assignment.to.node),
+            StateEffect::Assigned(assignment) => (assignment.id.0[15], assignment.to.node),
             other => panic!("{other:?}"),
         })
         .collect();
@@ -121,7 +121,7 @@ fn assigns_in_order_of_arrival_to_all_peers() {
 }
 
 #[test]
-fn accepted_elements_hold_their_slot_until_the_callback() {
+fn accepted_requests_hold_their_slot_until_the_callback() {
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
@@ -130,7 +130,7 @@ fn accepted_elements_hold_their_slot_until_the_callback() {
     }
     assert_eq!(machine.assigned(5, complete(1, 1, 202)), []);
     assert_eq!((machine.of("a").accepted, machine.of("a").running, machine.of("a").ready), (1, 0, 2));
-    let called_back = Command::Callback { element: id(1), succeeded: true };
+    let called_back = Command::Callback { id: id(1), succeeded: true };
     assert_eq!(machine.assigned(7, called_back.clone()), [(2, 1, false)]);
     assert_eq!(machine.apply(7, called_back).0, Reply::Stale);
     // The second is never called back: that is a failed attempt, and frees the slot. The wait for the response does not
@@ -144,7 +144,7 @@ fn accepted_elements_hold_their_slot_until_the_callback() {
 }
 
 #[test]
-fn elements_of_a_removed_function_become_dead_letters() {
+fn requests_of_a_removed_function_become_dead_letters() {
     let mut machine = Machine::default();
     for number in 1..=3 {
         machine.apply(u64::from(number), enqueue(number, "a"));
@@ -167,7 +167,7 @@ fn callbacks_may_be_early_or_late() {
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
     machine.apply(0, enqueue(1, "a"));
-    let called_back = |number, succeeded| Command::Callback { element: id(number), succeeded };
+    let called_back = |number, succeeded| Command::Callback { id: id(number), succeeded };
     assert_eq!(machine.apply(1, called_back(1, true)).0, Reply::Done);
     assert_eq!(machine.apply(2, complete(1, 1, 202)).0, Reply::Stale);
     machine.apply(3, enqueue(2, "a"));
@@ -178,7 +178,7 @@ fn callbacks_may_be_early_or_late() {
 }
 
 #[test]
-fn reassigns_elements_of_a_lost_peer_without_counting_a_try() {
+fn reassigns_requests_of_a_lost_peer_without_using_a_retry() {
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 2));
@@ -195,7 +195,7 @@ fn reassigns_elements_of_a_lost_peer_without_counting_a_try() {
 }
 
 #[test]
-fn a_new_process_releases_the_elements_of_its_predecessor() {
+fn a_new_process_releases_the_requests_of_its_predecessor() {
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
@@ -207,18 +207,18 @@ fn a_new_process_releases_the_elements_of_its_predecessor() {
 }
 
 #[test]
-fn rejects_elements_over_each_limit() {
+fn rejects_requests_over_each_limit() {
     let mut machine = Machine::default();
-    let limits = QueueQuota { function_elements: 1, function_bytes: 800, total_elements: 2, ..QueueQuota::default() };
+    let limits = QueueQuota { function_requests: 1, function_bytes: 800, total_requests: 2, ..QueueQuota::default() };
     machine.apply(0, Command::Limits(limits));
     assert_eq!(machine.apply(0, enqueue(1, "a")).0, Reply::Done);
-    assert_eq!(machine.apply(0, enqueue(2, "a")).0, Reply::Refused(Limit::FunctionElements));
+    assert_eq!(machine.apply(0, enqueue(2, "a")).0, Reply::Refused(Limit::FunctionRequests));
     assert_eq!(machine.apply(0, enqueue(1, "a")).0, Reply::Done, "what is stored already is not refused");
     machine.apply(0, enqueue(3, "b"));
-    assert_eq!(machine.apply(0, enqueue(4, "c")).0, Reply::Refused(Limit::TotalElements));
+    assert_eq!(machine.apply(0, enqueue(4, "c")).0, Reply::Refused(Limit::TotalRequests));
     assert_eq!(machine.of("a").totals.refused, 1);
     let bytes = machine.queue.totals().1;
-    assert_eq!(bytes, 2 * (100 + ELEMENT_OVERHEAD_BYTES));
+    assert_eq!(bytes, 2 * (100 + REQUEST_OVERHEAD_BYTES));
     machine.apply(0, Command::Limits(QueueQuota { total_bytes: bytes + 355, ..QueueQuota::default() }));
     assert_eq!(machine.apply(0, enqueue(4, "c")).0, Reply::Refused(Limit::TotalBytes));
     machine.apply(0, Command::Limits(QueueQuota { function_bytes: 711, ..QueueQuota::default() }));
@@ -229,7 +229,7 @@ fn rejects_elements_over_each_limit() {
 fn deletes_dead_letters_over_their_limits() {
     cov_mark::check!(oldest_dead_letter_makes_room);
     let mut machine = Machine::default();
-    machine.apply(0, Command::Limits(QueueQuota { dead_elements: 2, dead_age_ms: 1000, ..QueueQuota::default() }));
+    machine.apply(0, Command::Limits(QueueQuota { dead_letters: 2, dead_age_ms: 1000, ..QueueQuota::default() }));
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 10));
     for number in 1..=3 {
@@ -237,21 +237,21 @@ fn deletes_dead_letters_over_their_limits() {
         machine.apply(u64::from(number), complete(number, 1, 400));
     }
     assert_eq!((machine.of("a").dead, machine.of("a").totals.dead_dropped), (2, 1));
-    assert_eq!(element(&machine.tables, id(1)).unwrap(), None);
+    assert_eq!(queued_request(&machine.tables, id(1)).unwrap(), None);
     assert_eq!(machine.apply(1002, Command::Due).0, Reply::Changed { count: 1, more: false });
-    assert_eq!(element(&machine.tables, id(2)).unwrap(), None);
+    assert_eq!(queued_request(&machine.tables, id(2)).unwrap(), None);
     assert_eq!(machine.of("a").dead, 1);
 }
 
 #[test]
-fn bodies_are_released_with_their_element() {
+fn bodies_are_released_with_their_request() {
     let mut machine = Machine::default();
     let file = BodyFile { digest: [1; 32], bytes: 1 << 20 };
     let Command::Enqueue(enqueue) = enqueue(1, "a") else { unreachable!() };
     machine.apply(0, Command::Enqueue(Enqueue { body_file: Some(file), ..enqueue }));
-    assert_eq!(machine.queue.totals().1, (1 << 20) + 100 + ELEMENT_OVERHEAD_BYTES);
+    assert_eq!(machine.queue.totals().1, (1 << 20) + 100 + REQUEST_OVERHEAD_BYTES);
     let (_, effects) = machine.apply(0, Command::Delete(id(1)));
-    assert_eq!(effects, [StateEffect::BodyReleased { element: id(1), file }]);
+    assert_eq!(effects, [StateEffect::BodyReleased { id: id(1), file }]);
 }
 
 #[test]
@@ -263,10 +263,7 @@ fn lost_attempts_time_out() {
     let lease = 1000 + attempt::LEASE_GRACE_MS;
     assert_eq!(next_due_ms(&machine.tables).unwrap(), Some(lease));
     let (_, effects) = machine.apply(lease, Command::Due);
-    assert_eq!(
-        effects,
-        [StateEffect::Revoked { element: id(1), attempt: 1, from: PeerRun { node: 1, incarnation: 1 } }]
-    );
+    assert_eq!(effects, [StateEffect::Revoked { id: id(1), attempt: 1, from: PeerRun { node: 1, incarnation: 1 } }]);
     assert_eq!(machine.of("a").waiting, 1);
 }
 
@@ -291,7 +288,7 @@ fn the_clock_never_goes_back() {
     let mut machine = Machine::default();
     machine.apply(1000, Command::Due);
     machine.apply(10, enqueue(1, "a"));
-    assert_eq!(element(&machine.tables, id(1)).unwrap().unwrap().enqueued_ms, 1000);
+    assert_eq!(queued_request(&machine.tables, id(1)).unwrap().unwrap().enqueued_ms, 1000);
 }
 
 #[test]
@@ -310,18 +307,18 @@ fn reports_dangling_index_rows_as_corruption() {
     machine.queue.advance(5);
     let error = machine.queue.apply(Command::Due, &mut machine.tables, &mut Vec::new()).unwrap_err();
     let key = "00000000000000010000000000000001";
-    assert_eq!(error.to_string(), format!("table timers is corrupt at key {key}: names a missing element"));
+    assert_eq!(error.to_string(), format!("table timers is corrupt at key {key}: names a missing request"));
 }
 
-/// Every index has exactly the rows of the elements' phases, and the counters match.
+/// Every index has exactly the rows of the requests' phases, and the counters match.
 fn check_rows(machine: &Machine) {
     let mut expected = MemoryTables::default();
     let mut functions: BTreeMap<u64, [u64; 7]> = BTreeMap::new();
-    let rows: Vec<_> = machine.tables.rows().filter(|(table, ..)| *table == StateTable::Elements).collect();
+    let rows: Vec<_> = machine.tables.rows().filter(|(table, ..)| *table == StateTable::QueuedRequests).collect();
     for (_, key, value) in &rows {
-        let element = QueuedRequest::from_row((*value).clone()).unwrap();
-        let counts = functions.entry(element.function).or_default();
-        let (at, bytes_at) = match element.phase {
+        let queued = QueuedRequest::from_row((*value).clone()).unwrap();
+        let counts = functions.entry(queued.function).or_default();
+        let (at, bytes_at) = match queued.phase {
             RequestPhase::Ready => (0, 5),
             RequestPhase::Running { .. } => (1, 5),
             RequestPhase::Accepted { .. } => (2, 5),
@@ -329,24 +326,22 @@ fn check_rows(machine: &Machine) {
             RequestPhase::Dead { .. } => (4, 6),
         };
         counts[at] += 1;
-        counts[bytes_at] += element.bytes;
-        match element.phase {
-            RequestPhase::Ready => {
-                expected.put(StateTable::Ready, &pair(element.function, element.order), key).unwrap()
-            }
+        counts[bytes_at] += queued.bytes;
+        match queued.phase {
+            RequestPhase::Ready => expected.put(StateTable::Ready, &pair(queued.function, queued.order), key).unwrap(),
             RequestPhase::Running { by, .. } => {
-                expected.put(StateTable::Held, &pair(by.node, element.order), key).unwrap()
+                expected.put(StateTable::Held, &pair(by.node, queued.order), key).unwrap()
             }
             RequestPhase::Dead { order, .. } => {
-                expected.put(StateTable::Dead, &pair(element.function, order), key).unwrap()
+                expected.put(StateTable::Dead, &pair(queued.function, order), key).unwrap()
             }
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
-        if let Some(file) = element.body_file {
+        if let Some(file) = queued.body_file {
             expected.put(StateTable::Bodies, key, &file.to_row()).unwrap();
         }
-        if let Some(time) = element.timer_ms {
-            expected.put(StateTable::Timers, &pair(time, element.order), key).unwrap();
+        if let Some(time) = queued.timer_ms {
+            expected.put(StateTable::Timers, &pair(time, queued.order), key).unwrap();
         }
     }
     for table in [StateTable::Ready, StateTable::Held, StateTable::Dead, StateTable::Timers, StateTable::Bodies] {
@@ -362,7 +357,7 @@ fn check_rows(machine: &Machine) {
         assert_eq!(counted, expected[..5]);
         assert_eq!([queue.bytes, queue.dead_bytes], expected[5..]);
     }
-    assert!(functions.is_empty(), "elements of forgotten functions: {functions:?}");
+    assert!(functions.is_empty(), "requests of forgotten functions: {functions:?}");
     assert_eq!(machine.queue.totals().0, rows.len() as u64);
 }
 

@@ -1,11 +1,11 @@
-//! A model of the queue without indexes: a list of elements that is always searched from the front.
+//! A model of the queue without indexes: a list of requests that is always searched from the front.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
 use super::{
-    AttemptEnd, Command, FunctionId, PeerRun, Policy, Reply, RequestId, RequestLocation, StateEffect, function, id,
+    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, Policy, Reply, RequestId, StateEffect, function, id,
 };
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
@@ -15,9 +15,9 @@ const FUNCTIONS: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    Enqueue { element: u8, function: usize, retries: usize, delay: u64 },
+    Enqueue { number: u8, function: usize, retries: usize, delay: u64 },
     Complete { pick: usize, wrong_attempt: bool, end: AttemptEnd },
-    Callback { element: u8, succeeded: bool },
+    Callback { number: u8, succeeded: bool },
     Due { after: u64 },
     Up { node: u64, incarnation: u64 },
     Draining { node: u64 },
@@ -30,7 +30,7 @@ pub(super) enum Step {
     DeleteDead { function: usize, max: u32 },
     Purge { function: usize, max: u32 },
     Expire { function: usize, max: u32 },
-    Limits { elements: u64, dead: u64, dead_age: u64 },
+    Limits { requests: u64, dead: u64, dead_age: u64 },
     Clock { after: u64 },
 }
 
@@ -47,10 +47,10 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     ];
     prop_oneof![
         8 => (0..30_u8, 0..3_usize, 0..3_usize, 0..300_u64)
-            .prop_map(|(element, function, retries, delay)| Step::Enqueue { element, function, retries, delay }),
+            .prop_map(|(number, function, retries, delay)| Step::Enqueue { number, function, retries, delay }),
         10 => (any::<usize>(), prop::bool::weighted(0.1), end)
             .prop_map(|(pick, wrong_attempt, end)| Step::Complete { pick, wrong_attempt, end }),
-        2 => (0..30_u8, any::<bool>()).prop_map(|(element, succeeded)| Step::Callback { element, succeeded }),
+        2 => (0..30_u8, any::<bool>()).prop_map(|(number, succeeded)| Step::Callback { number, succeeded }),
         4 => (0..2000_u64).prop_map(|after| Step::Due { after }),
         1 => (0..400_000_u64).prop_map(|after| Step::Due { after }),
         3 => (1..4_u64, 1..3_u64).prop_map(|(node, incarnation)| Step::Up { node, incarnation }),
@@ -65,7 +65,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::Purge { function, max }),
         1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::Expire { function, max }),
         1 => (1..20_u64, 0..5_u64, 0..3000_u64)
-            .prop_map(|(elements, dead, dead_age)| Step::Limits { elements, dead, dead_age }),
+            .prop_map(|(requests, dead, dead_age)| Step::Limits { requests, dead, dead_age }),
         1 => (0..40_000_u64).prop_map(|after| Step::Clock { after }),
     ]
 }
@@ -98,7 +98,7 @@ pub(super) struct Model {
     now_ms: u64,
     order: u64,
     items: Vec<Item>,
-    /// In the order in which they became known, with slots and pause.
+    /// Functions with their slots and pause flag, in order of creation.
     functions: Vec<(FunctionId, u32, bool)>,
     peers: BTreeMap<u64, (u64, bool)>,
     last: u64,
@@ -116,16 +116,16 @@ impl Model {
         let of = |index: usize| function(FUNCTIONS[index]);
         let mut now_ms = self.now_ms;
         let command = match step {
-            Step::Enqueue { element, function, retries, delay } => {
+            Step::Enqueue { number, function, retries, delay } => {
                 let retry_delays_ms = vec![delay; retries];
                 let policy = Policy { timeout_ms: 1000, retry_delays_ms, retry_statuses: vec![500] };
-                let request = vec![element; 10].into();
+                let request = vec![number; 10].into();
                 Command::Enqueue(Enqueue {
-                    id: id(element),
+                    id: id(number),
                     function: of(function),
                     policy,
                     request,
-                    place: RequestLocation::default(),
+                    position: LogPosition::default(),
                     body_file: None,
                 })
             }
@@ -133,10 +133,10 @@ impl Model {
                 let running: Vec<_> =
                     self.items.iter().filter(|item| matches!(item.phase, Phase::Running(..))).collect();
                 let picked = if running.is_empty() { None } else { Some(running[pick % running.len()]) };
-                let (element, attempt) = picked.map_or((id(0), 1), |item| (item.id, item.attempts));
-                Command::Complete { element, attempt: attempt - u32::from(wrong_attempt), end }
+                let (id, attempt) = picked.map_or((id(0), 1), |item| (item.id, item.attempts));
+                Command::Complete { id, attempt: attempt - u32::from(wrong_attempt), end }
             }
-            Step::Callback { element, succeeded } => Command::Callback { element: id(element), succeeded },
+            Step::Callback { number, succeeded } => Command::Callback { id: id(number), succeeded },
             Step::Due { after } => {
                 now_ms += after;
                 Command::Due
@@ -146,16 +146,16 @@ impl Model {
             Step::Down { node } => Command::PeerDown(run(node)),
             Step::Budget { function, slots } => Command::Budget { function: of(function), slots },
             Step::Pause { function, paused } => Command::Pause { function: of(function), paused },
-            Step::Replay(element) => Command::Replay(id(element)),
+            Step::Replay(number) => Command::Replay(id(number)),
             Step::ReplayAll { function, max } => Command::ReplayAll { function: of(function), max },
-            Step::Delete(element) => Command::Delete(id(element)),
+            Step::Delete(number) => Command::Delete(id(number)),
             Step::DeleteDead { function, max } => Command::DeleteDead { function: of(function), max },
             Step::Purge { function, max } => Command::Purge { function: of(function), max },
             Step::Expire { function, max } => Command::Expire { function: of(function), max },
-            Step::Limits { elements, dead, dead_age } => Command::Limits(QueueQuota {
-                function_elements: elements,
-                total_elements: 2 * elements,
-                dead_elements: dead,
+            Step::Limits { requests, dead, dead_age } => Command::Limits(QueueQuota {
+                function_requests: requests,
+                total_requests: 2 * requests,
+                dead_letters: dead,
                 dead_age_ms: dead_age,
                 ..QueueQuota::default()
             }),
@@ -195,15 +195,15 @@ impl Model {
     fn reply(&mut self, command: &Command) -> Reply {
         match command {
             Command::Enqueue(enqueue) => return self.enqueue(enqueue),
-            Command::Complete { element, attempt, end } => {
+            Command::Complete { id, attempt, end } => {
                 let running = |item: &Item| matches!(item.phase, Phase::Running(..)) && item.attempts == *attempt;
-                let Some(at) = self.find(*element).filter(|at| running(&self.items[*at])) else { return Reply::Stale };
+                let Some(at) = self.find(*id).filter(|at| running(&self.items[*at])) else { return Reply::Stale };
                 if *end == AttemptEnd::PeerLost {
                     return Reply::Stale;
                 }
                 self.end(at, end);
             }
-            Command::Callback { element, succeeded } => return self.callback(*element, *succeeded),
+            Command::Callback { id, succeeded } => return self.callback(*id, *succeeded),
             Command::Due => return self.due(),
             Command::PeerUp(run) => {
                 if self.peers.get(&run.node).map(|peer| peer.0) != Some(run.incarnation) {
@@ -225,13 +225,13 @@ impl Model {
             }
             Command::Budget { function, slots } => self.set(function, *slots > 0, |known| known.1 = *slots),
             Command::Pause { function, paused } => self.set(function, *paused, |known| known.2 = *paused),
-            Command::Replay(element) => match self.find(*element) {
+            Command::Replay(id) => match self.find(*id) {
                 Some(at) if matches!(self.items[at].phase, Phase::Dead(_)) => self.requeue(at),
                 _ => return Reply::Stale,
             },
             Command::ReplayAll { function, max } => return self.each(function, *max, true, Self::requeue),
-            Command::Delete(element) => {
-                let Some(at) = self.find(*element) else { return Reply::Stale };
+            Command::Delete(id) => {
+                let Some(at) = self.find(*id) else { return Reply::Stale };
                 self.revoke(at);
                 let function = self.items.remove(at).function;
                 self.dispatch(&function);
@@ -283,11 +283,11 @@ impl Model {
             return Reply::Done;
         }
         let is_live = |item: &&Item| item.function == enqueue.function && !matches!(item.phase, Phase::Dead(_));
-        if self.items.iter().filter(is_live).count() as u64 >= self.limits.function_elements {
-            return Reply::Refused(Limit::FunctionElements);
+        if self.items.iter().filter(is_live).count() as u64 >= self.limits.function_requests {
+            return Reply::Refused(Limit::FunctionRequests);
         }
-        if self.items.len() as u64 >= self.limits.total_elements {
-            return Reply::Refused(Limit::TotalElements);
+        if self.items.len() as u64 >= self.limits.total_requests {
+            return Reply::Refused(Limit::TotalRequests);
         }
         self.know(&enqueue.function);
         self.order += 1;
@@ -340,7 +340,7 @@ impl Model {
             item.due = Some(self.now_ms + item.policy.timeout_ms + LEASE_GRACE_MS);
             self.effects.push(StateEffect::Assigned(Assignment {
                 to,
-                element: item.id,
+                id: item.id,
                 attempt: item.attempts,
                 try_number: item.tries,
                 is_last_try: item.tries as usize > item.policy.retry_delays_ms.len(),
@@ -351,8 +351,8 @@ impl Model {
         }
     }
 
-    fn callback(&mut self, element: RequestId, succeeded: bool) -> Reply {
-        let Some(at) = self.find(element) else { return Reply::Stale };
+    fn callback(&mut self, id: RequestId, succeeded: bool) -> Reply {
+        let Some(at) = self.find(id) else { return Reply::Stale };
         match (&self.items[at].phase, succeeded) {
             (Phase::Running(..) | Phase::Accepted(_), _) => {
                 self.revoke(at);
@@ -369,7 +369,7 @@ impl Model {
     fn revoke(&mut self, at: usize) {
         let item = &self.items[at];
         if let Phase::Running(from, _) = item.phase {
-            self.effects.push(StateEffect::Revoked { element: item.id, attempt: item.attempts, from });
+            self.effects.push(StateEffect::Revoked { id: item.id, attempt: item.attempts, from });
         }
     }
 
@@ -380,7 +380,7 @@ impl Model {
             let Some((_, _, at)) = due.min().filter(|(time, ..)| *time <= self.now_ms) else { break };
             count += 1;
             match self.items[at].phase {
-                Phase::Ready => panic!("a ready element has no timer"),
+                Phase::Ready => panic!("a ready request has no timer"),
                 Phase::Waiting => {
                     (self.items[at].phase, self.items[at].due) = (Phase::Ready, None);
                     self.dispatch(&self.items[at].function.clone());
@@ -437,13 +437,13 @@ impl Model {
         item.phase = Phase::Dead(self.order);
         item.due = (self.limits.dead_age_ms > 0).then_some(self.now_ms + self.limits.dead_age_ms);
         let function = item.function.clone();
-        while self.dead_of(&function).len() as u64 > self.limits.dead_elements {
+        while self.dead_of(&function).len() as u64 > self.limits.dead_letters {
             let oldest = self.dead_of(&function)[0].1;
             self.items.remove(oldest);
         }
     }
 
-    /// Dead letters of a function, the oldest first: their order and their place.
+    /// Returns the sequence number and list index of a function's dead letters, oldest first.
     fn dead_of(&self, function: &FunctionId) -> Vec<(u64, usize)> {
         let dead = |(at, item): (usize, &Item)| match item.phase {
             Phase::Dead(order) if item.function == *function => Some((order, at)),

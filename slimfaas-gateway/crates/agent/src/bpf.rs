@@ -1,0 +1,110 @@
+//! Attaches programs to cgroups by pinnable kernel links. Calls bpf(2) directly, because aya does not expose the links
+//! of some program types.
+#![expect(unsafe_code, reason = "bpf(2) has no safe wrapper for this")]
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+const BPF_OBJ_PIN: libc::c_int = 6;
+const BPF_OBJ_GET: libc::c_int = 7;
+const BPF_PROG_QUERY: libc::c_int = 16;
+const BPF_LINK_CREATE: libc::c_int = 28;
+const BPF_LINK_DETACH: libc::c_int = 34;
+
+/// The variant of `union bpf_attr` for creating a link on a cgroup.
+#[repr(C)]
+struct LinkCreate {
+    program: u32,
+    target: u32,
+    attach_type: u32,
+    /// Links always allow other programs, and reject the flag for it.
+    flags: u32,
+}
+
+/// The variant of `union bpf_attr` for pinning and for opening pinned objects.
+#[repr(C)]
+struct ObjectPin {
+    path: u64,
+    object: u32,
+    flags: u32,
+}
+
+#[repr(C)]
+struct LinkDetach {
+    link: u32,
+}
+
+/// The variant of `union bpf_attr` for querying attached programs.
+#[repr(C)]
+struct ProgQuery {
+    target: u32,
+    attach_type: u32,
+    query_flags: u32,
+    /// Output: the flags with which the programs were attached.
+    attach_flags: u32,
+    programs: u64,
+    /// Output: the number of programs.
+    count: u32,
+    padding: u32,
+}
+
+/// Attaches a program for as long as the link is open or pinned.
+pub(crate) fn create_link(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<OwnedFd> {
+    let mut attributes = LinkCreate { program: number(program), target: number(cgroup), attach_type, flags: 0 };
+    let link = bpf(BPF_LINK_CREATE, &mut attributes)?;
+    // SAFETY: the call has just opened it, and nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(link) })
+}
+
+/// Keeps a link open until its file in a bpffs is removed.
+pub(crate) fn pin(link: &OwnedFd, path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let mut attributes = ObjectPin { path: path.as_ptr() as u64, object: number(link.as_fd()), flags: 0 };
+    bpf(BPF_OBJ_PIN, &mut attributes).map(drop)
+}
+
+/// Detaches a pinned link immediately; removing its file alone would detach it later. A link whose cgroup no longer
+/// exists is already detached.
+pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let mut attributes = ObjectPin { path: path.as_ptr() as u64, object: 0, flags: 0 };
+    let link = bpf(BPF_OBJ_GET, &mut attributes)?;
+    // SAFETY: the call has just opened it, and nothing else owns it.
+    let link = unsafe { OwnedFd::from_raw_fd(link) };
+    match bpf(BPF_LINK_DETACH, &mut LinkDetach { link: number(link.as_fd()) }) {
+        Err(error) if error.raw_os_error() != Some(libc::ENOLINK) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Counts the programs that are attached directly to a cgroup.
+pub(crate) fn count_attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<usize> {
+    let mut attributes = ProgQuery {
+        target: number(cgroup),
+        attach_type,
+        query_flags: 0,
+        attach_flags: 0,
+        programs: 0,
+        count: 0,
+        padding: 0,
+    };
+    bpf(BPF_PROG_QUERY, &mut attributes)?;
+    Ok(attributes.count as usize)
+}
+
+fn number(fd: BorrowedFd<'_>) -> u32 {
+    u32::try_from(fd.as_raw_fd()).expect("an open file has a positive number")
+}
+
+fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_int> {
+    // SAFETY: the kernel reads and writes at most as many bytes as are named, all of them integers; what they point to
+    // lives until the call is over.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(libc::c_int::try_from(result).expect("the kernel returns a file descriptor"))
+}

@@ -1,0 +1,84 @@
+//! The parsed options, before those that depend on each other are resolved.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use http::Uri;
+use slimfaas_model::problem::Problem;
+
+use crate::otlp::OtlpProtocol;
+use crate::{Config, CorsOrigins};
+
+/// A configuration that is being built. All fields start empty; the options' defaults fill them (a test checks that).
+#[derive(Default)]
+pub(super) struct ConfigDraft {
+    pub(super) config: Config,
+    pub(super) orchestrator: Orchestrator,
+    /// The text of the fixed list.
+    pub(super) functions: Option<String>,
+    /// Configured drain delay. The default depends on the orchestrator.
+    pub(super) drain_delay: Option<Duration>,
+    /// Configured CORS origins. The default depends on the orchestrator.
+    pub(super) cors: Option<CorsOrigins>,
+    /// Telemetry, whose options depend on each other.
+    pub(super) otlp: OtlpDraft,
+    /// Ignored parts of structured values.
+    pub(super) warnings: Vec<Problem>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Orchestrator {
+    #[default]
+    Unset,
+    Kubernetes,
+    Local,
+    Fixed,
+}
+
+impl Orchestrator {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "kubernetes" => Ok(Self::Kubernetes),
+            "local" | "process" => Ok(Self::Local),
+            "mock" => Ok(Self::Fixed),
+            "docker" => Err("Docker is not supported: list the containers in MOCK_KUBERNETES_FUNCTIONS, or run \
+                             functions as processes with `slimfaas local up`"
+                .to_owned()),
+            _ => Err("allowed: Kubernetes, Local, Process or Mock".to_owned()),
+        }
+    }
+}
+
+/// The raw telemetry options, before common and per-signal settings are merged.
+#[derive(Default)]
+pub(super) struct OtlpDraft {
+    pub(super) is_enabled: Option<bool>,
+    pub(super) is_disabled: bool,
+    /// Endpoint from the .NET option; implies OTLP over gRPC.
+    pub(super) dotnet_endpoint: Option<Uri>,
+    pub(super) service_name: Option<String>,
+    pub(super) sampler: Option<SamplerName>,
+    pub(super) ratio: Option<f64>,
+    pub(super) all: TargetDraft,
+    pub(super) traces: TargetDraft,
+    pub(super) metrics: TargetDraft,
+    pub(super) logs: TargetDraft,
+}
+
+#[derive(Default)]
+pub(super) struct TargetDraft {
+    pub(super) endpoint: Option<Uri>,
+    pub(super) protocol: Option<OtlpProtocol>,
+    pub(super) headers: Option<Vec<(String, String)>>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) certificate: Option<PathBuf>,
+    /// The signal is disabled by `OTEL_…_EXPORTER=none`.
+    pub(super) is_off: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct SamplerName {
+    /// Sampling ratio; `None` uses `OTEL_TRACES_SAMPLER_ARG`.
+    pub(super) ratio: Option<f64>,
+    pub(super) follows_caller: bool,
+}

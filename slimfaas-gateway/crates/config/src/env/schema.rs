@@ -1,0 +1,67 @@
+//! The types with which options are declared.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use self::OptionValue::{Bytes, Integer, List, Seconds, Text};
+use super::draft::ConfigDraft;
+use super::values;
+
+pub(super) const MINUTE_MS: u64 = 60_000;
+pub(super) const HOUR_MS: u64 = 60 * MINUTE_MS;
+pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// The definition of one environment option.
+pub(super) struct EnvOption {
+    /// The current name first, then older ones in order of precedence.
+    pub(super) names: &'static [&'static str],
+    /// Default in the option's own syntax; empty if the option is unset by default.
+    pub(super) default: &'static str,
+    pub(super) doc: &'static str,
+    pub(super) value: OptionValue,
+}
+
+/// The type of an option, with a setter that stores the parsed value.
+pub(super) enum OptionValue {
+    Integer(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
+    /// A duration given in seconds. The range is in milliseconds.
+    Seconds(RangeInclusive<u64>, fn(&mut ConfigDraft, Duration)),
+    Bytes(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
+    /// Free text, with a description of the allowed values and a parser.
+    Text(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+    /// A list, parsed like `Text`, that may also be given as `Name__0`, `Name__1`, ….
+    List(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+}
+
+impl OptionValue {
+    pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), String> {
+        let invalid = || format!("allowed: {}", self.allowed());
+        match self {
+            Integer(range, set) => set(draft, values::integer(text, range).ok_or_else(invalid)?),
+            Seconds(range, set) => set(draft, values::duration(text, range).ok_or_else(invalid)?),
+            Bytes(range, set) => set(draft, values::bytes(text, range).ok_or_else(invalid)?),
+            // The default of options that are not set.
+            Text(..) | List(..) if text.is_empty() => {}
+            Text(_, set) | List(_, set) => set(draft, text)?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn allowed(&self) -> String {
+        let show = |range: &RangeInclusive<u64>, show: fn(u64) -> String| {
+            format!("{} to {}", show(*range.start()), show(*range.end()))
+        };
+        match self {
+            Integer(range, _) => show(range, |number| number.to_string()),
+            Seconds(range, _) => show(range, values::show_seconds) + " seconds",
+            Bytes(range, _) => show(range, values::show_bytes),
+            Text(allowed, _) | List(allowed, _) => (*allowed).to_owned(),
+        }
+    }
+}
+
+/// Stores a parsed value.
+pub(super) fn set<T>(field: &mut T, parsed: Result<T, String>) -> Result<(), String> {
+    *field = parsed?;
+    Ok(())
+}

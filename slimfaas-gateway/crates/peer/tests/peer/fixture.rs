@@ -1,0 +1,90 @@
+//! Peers in this process, connected by real sockets.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use slimfaas_model::peer::Peer;
+use slimfaas_peer::key::{KeySource, Keys};
+use slimfaas_peer::stats::PeerStats;
+use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture};
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::drain;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+pub(crate) const KEY: &str = "correct horse battery staple, twice over";
+
+/// Deadline of calls and waits. It is shorter than the idle timeout of a connection, which must not end a wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
+
+pub(crate) struct Running {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) client: PeerClient,
+    pub(crate) stats: Arc<PeerStats>,
+    pub(crate) members: watch::Sender<Arc<[Peer]>>,
+    pub(crate) drain: drain::Trigger,
+    pub(crate) tasks: JoinSet<()>,
+}
+
+pub(crate) fn bind(name: &str, keys: KeySource) -> PeerNetwork {
+    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+    PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).expect("binds")
+}
+
+pub(crate) fn fixed(text: &str) -> KeySource {
+    KeySource::Fixed(Keys::parse(text).expect("a key"))
+}
+
+pub(crate) fn run(gateway: PeerNetwork) -> Running {
+    run_with(gateway, watch::Sender::new(Arc::from([])))
+}
+
+pub(crate) fn run_with(gateway: PeerNetwork, members: watch::Sender<Arc<[Peer]>>) -> Running {
+    let (drain, watch) = drain::channel();
+    let (name, membership) = (gateway.name().to_owned(), members.subscribe());
+    let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { gateway.run(membership, watch).await.expect("runs") });
+    Running { name, address, client, stats, members, drain, tasks }
+}
+
+/// A peer whose services echo their requests.
+pub(crate) fn echo(name: &str, key: &str) -> Running {
+    let gateway = bind(name, fixed(key));
+    CallKind::ALL.into_iter().for_each(|kind| gateway.register(kind, Arc::new(Echo)));
+    run(gateway)
+}
+
+pub(crate) struct Echo;
+
+impl PeerService for Echo {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        Box::pin(async move { Ok(request) })
+    }
+}
+
+/// Replies with as many bytes as the last four bytes of the request say.
+pub(crate) struct Size;
+
+impl PeerService for Size {
+    fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
+        let size = request.last_chunk().map_or(0, |size| u32::from_be_bytes(*size));
+        Box::pin(async move { Ok(Bytes::from(vec![7; size as usize])) })
+    }
+}
+
+pub(crate) fn soon() -> Instant {
+    clock::now() + TIMEOUT
+}
+
+/// Waits until `done` returns true.
+pub(crate) async fn until(what: &str, mut done: impl FnMut() -> bool) {
+    let end = soon();
+    while !done() {
+        assert!(clock::now() < end, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}

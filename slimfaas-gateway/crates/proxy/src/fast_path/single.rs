@@ -1,0 +1,162 @@
+//! Serves one request with hyper, after which the connection returns to the fast path.
+//!
+//! hyper sees only the bytes of this request. Once they are read and the whole response is written, it has nothing left
+//! to do, and is dropped.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use futures::FutureExt as _;
+use httparse::{Header, ParserConfig, Status};
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+
+use super::codec::HEADERS_MAX;
+use super::take;
+use crate::caller::Connection;
+use crate::io::ReadBuffers;
+use crate::serve_request;
+use crate::timeouts::Client;
+use crate::upstream::message::parse_length;
+
+/// The length of the request at the start of `input`, with its body. `None`: it is not known, or the connection is used
+/// for something else afterwards.
+pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
+    let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut []);
+    let parsing = ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
+    let (Ok(Status::Complete(head)), Some(1)) = (parsing, parsed.version) else { return None };
+    if head > header_bytes || parsed.method == Some("CONNECT") {
+        return None;
+    }
+    let mut body = None;
+    for Header { name, value } in parsed.headers.iter() {
+        if name.eq_ignore_ascii_case("content-length") && body.is_none() {
+            body = Some(parse_length(value)?);
+        } else if name.eq_ignore_ascii_case("connection") && !value.eq_ignore_ascii_case(b"keep-alive")
+            || ["content-length", "transfer-encoding", "upgrade", "expect"]
+                .iter()
+                .any(|it| name.eq_ignore_ascii_case(it))
+        {
+            return None;
+        }
+    }
+    body.unwrap_or(0).checked_add(head as u64)
+}
+
+/// Serves the request of this `length` at the start of `input`. Returns whether the connection can be used again.
+pub(super) async fn serve(connection: &Rc<Connection>, client: &Client, input: BytesMut, length: u64) -> bool {
+    let ahead = take(connection, client, input, length);
+    let is_written = Rc::new(Cell::new(false));
+    let (client, buffers) = (Rc::clone(client), Rc::clone(&connection.core.buffers));
+    let request = SingleRequest { ahead, client: Rc::clone(&client), buffers, is_written: Rc::clone(&is_written) };
+    let service =
+        service_fn(|request| Box::pin(serve_request(Rc::clone(connection), request, None)).map(Ok::<_, Infallible>));
+    let mut server = http1::Builder::new();
+    server.header_read_timeout(None).max_buf_size(connection.core.gateway.limits.header_bytes);
+    let mut serving = server.serve_connection(request, service);
+    let is_open = poll_fn(|cx| match serving.poll_without_shutdown(cx) {
+        Poll::Ready(_ended) => Poll::Ready(false),
+        Poll::Pending => {
+            let is_over =
+                is_written.get() && client.borrow().body_left() == 0 && connection.activity.unused_since().is_some();
+            if is_over { Poll::Ready(true) } else { Poll::Pending }
+        }
+    });
+    // Leftover bytes mean that hyper parsed a shorter request than `length`.
+    is_open.await && serving.into_parts().read_buf.is_empty()
+}
+
+/// A view of the client's connection that is limited to one request.
+struct SingleRequest {
+    ahead: Bytes,
+    client: Client,
+    buffers: Rc<ReadBuffers>,
+    /// True if all written data has been flushed.
+    is_written: Rc<Cell<bool>>,
+}
+
+impl Read for SingleRequest {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        if self.ahead.is_empty() {
+            let mut client = self.client.borrow_mut();
+            if client.body_left() == 0 {
+                // An empty read is the end of the stream.
+                return client.poll_closed(cx).map(Ok);
+            }
+            let data = ready!(client.poll_body(&self.buffers, cx))?;
+            drop(client);
+            self.ahead = data;
+        }
+        let length = buf.remaining().min(self.ahead.len());
+        buf.put_slice(&self.ahead.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Write for SingleRequest {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.is_written.set(false);
+        Pin::new(&mut *self.client.borrow_mut()).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.is_written.set(false);
+        Pin::new(&mut *self.client.borrow_mut()).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.client.borrow().is_write_vectored()
+    }
+
+    /// hyper calls this when it has written all that it has.
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut *self.client.borrow_mut()).poll_flush(cx))?;
+        self.is_written.set(true);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.client.borrow_mut()).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_requests_of_known_length_are_single() {
+        for (head, expected) in [
+            ("OPTIONS /function/f HTTP/1.1\r\nHost: h\r\nOrigin: http://o", Some(0)),
+            ("POST / HTTP/1.1\r\nContent-Length: 7\r\nConnection: Keep-Alive", Some(7)),
+            ("POST / HTTP/1.1\r\nContent-Length: +7", None),
+            ("POST / HTTP/1.1\r\nContent-Length: 7\r\nContent-Length: 7", None),
+            ("POST / HTTP/1.1\r\nTransfer-Encoding: chunked", None),
+            ("POST / HTTP/1.1\r\nExpect: 100-continue", None),
+            ("GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket", None),
+            ("GET / HTTP/1.1\r\nConnection: close", None),
+            ("GET / HTTP/1.0\r\nHost: h", None),
+            ("CONNECT h:1 HTTP/1.1\r\nHost: h", None),
+            ("PRI * HTTP/2.0", None),
+        ] {
+            let request = format!("{head}\r\n\r\nmore");
+            let expected = expected.map(|body: u64| (request.len() - 4) as u64 + body);
+            assert_eq!(length(request.as_bytes(), 1000), expected, "{head}");
+        }
+        assert_eq!(length(b"GET / HTTP/1.1\r\nHost: h\r\n", 1000), None);
+        assert_eq!(length(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", 20), None);
+    }
+}

@@ -1,0 +1,352 @@
+//! Rewrites headers: removes those of a single connection, adds those of a forwarding proxy. Pure.
+
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::uri::{Authority, PathAndQuery, Uri};
+
+/// Header with the id of a queued request, for callers and functions.
+pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id");
+
+/// Header with the number of the current attempt, starting at 1.
+pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
+
+/// Headers of a single connection (RFC 9110 §7.6.1), besides those that `Connection` lists. The name is in lower case.
+pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
+    matches!(
+        name,
+        b"connection"
+            | b"keep-alive"
+            | b"proxy-connection"
+            | b"transfer-encoding"
+            | b"upgrade"
+            | b"te"
+            | b"proxy-authorization"
+            | b"http2-settings"
+    )
+}
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need no lookup.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct HeaderScan {
+    pub(crate) has_hop_by_hop: bool,
+    has_reserved: bool,
+    has_expect: bool,
+    has_ambiguous_length: bool,
+}
+
+impl HeaderScan {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        let mut scan = Self::default();
+        let mut has_length = false;
+        for (name, value) in headers {
+            match name.as_str().as_bytes() {
+                b"content-length" => {
+                    scan.has_ambiguous_length |= has_length || !is_length(value);
+                    has_length = true;
+                }
+                b"expect" => scan.has_expect = true,
+                name if is_hop_by_hop(name) => scan.has_hop_by_hop = true,
+                name => scan.has_reserved |= is_reserved(name),
+            }
+        }
+        scan
+    }
+}
+
+/// Removes the headers of a single connection, and those that `Connection` lists.
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // With a transfer encoding, the length has no meaning (RFC 9112 §6.3).
+    if headers.contains_key(header::TRANSFER_ENCODING) {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+    let listed: Vec<HeaderName> = headers
+        .get_all(header::CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .filter_map(|name| name.trim().parse().ok())
+        .collect();
+    // gRPC needs `TE: trailers`, which is safe to forward.
+    let trailers = headers.get(header::TE).is_some_and(|te| te.as_bytes().eq_ignore_ascii_case(b"trailers"));
+    remove_all(headers, |name| is_hop_by_hop(name.as_str().as_bytes()) || listed.contains(name));
+    if trailers {
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+}
+
+/// Headers that only the gateway sends to functions, such as `SlimFaas-Element-Id` and `X-SlimFaas-Job`. Also with
+/// underscores, which CGI and WSGI servers do not distinguish from hyphens.
+pub(crate) fn is_reserved(name: &[u8]) -> bool {
+    // The cheap test excludes nearly all headers.
+    if !matches!(name, [b's' | b'x', ..]) {
+        return false;
+    }
+    let name = name.strip_prefix(b"x-").or_else(|| name.strip_prefix(b"x_")).unwrap_or(name);
+    matches!(name.strip_prefix(b"slimfaas"), Some([b'-' | b'_', ..]))
+}
+
+fn remove_all(headers: &mut HeaderMap, is_forbidden: impl Fn(&HeaderName) -> bool) {
+    let forbidden: Vec<HeaderName> = headers.keys().filter(|name| is_forbidden(name)).cloned().collect();
+    for name in &forbidden {
+        headers.remove(name);
+    }
+}
+
+/// Removes trailers that are forbidden as request headers, since many servers merge trailers into the headers.
+pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
+    prepare_response(trailers);
+    remove_all(trailers, |name| {
+        is_reserved(name.as_str().as_bytes())
+            || name.as_str().starts_with("x-forwarded-")
+            || matches!(*name, header::FORWARDED | header::HOST | header::CONTENT_LENGTH | header::EXPECT | header::TE)
+    });
+}
+
+/// Returns the names in `Trailer`. Servers do not expect other trailers.
+pub(crate) fn announced_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
+    let lists = headers.get_all(header::TRAILER).iter().filter_map(|value| value.to_str().ok());
+    lists.flat_map(|names| names.split(',')).filter_map(|name| name.trim().parse().ok()).collect()
+}
+
+/// Joins cookies that HTTP/2 has split into several fields (RFC 9113 §8.2.3).
+pub(crate) fn join_cookies(headers: &mut HeaderMap) {
+    if headers.get_all(header::COOKIE).iter().nth(1).is_some() {
+        let cookies = joined(headers.get_all(header::COOKIE).iter(), b"; ");
+        headers.insert(header::COOKIE, cookies);
+    }
+}
+
+/// Returns whether this is a plain number. Other forms, such as `5, 5`, are removed, and the length of the body is sent
+/// instead.
+fn is_length(value: &HeaderValue) -> bool {
+    !value.is_empty() && value.as_bytes().iter().all(u8::is_ascii_digit)
+}
+
+fn joined<'a>(values: impl Iterator<Item = &'a HeaderValue>, separator: &[u8]) -> HeaderValue {
+    let values: Vec<&[u8]> = values.map(HeaderValue::as_bytes).collect();
+    HeaderValue::from_bytes(&values.join(separator)).expect("values joined by a separator are a value")
+}
+
+/// Rewrites a request's headers for the function, except for `Host`, which depends on the endpoint. `authority` is that
+/// of the request's target and takes precedence over `Host`.
+pub(crate) fn prepare_request(
+    headers: &mut HeaderMap,
+    scan: HeaderScan,
+    authority: Option<&Authority>,
+    peer: &HeaderValue,
+) {
+    remove_scanned(headers, scan);
+    if scan.has_reserved {
+        remove_all(headers, |name| is_reserved(name.as_str().as_bytes()));
+    }
+    if scan.has_expect {
+        // The gateway itself answers `Expect: 100-continue`.
+        headers.remove(header::EXPECT);
+    }
+    let host = match authority {
+        Some(authority) => HeaderValue::from_str(authority.as_str()).ok(),
+        None => headers.get(header::HOST).cloned(),
+    };
+    if let Some(host) = host {
+        headers.entry(X_FORWARDED_HOST).or_insert(host);
+    }
+    match headers.entry(X_FORWARDED_FOR) {
+        header::Entry::Vacant(entry) => {
+            entry.insert(peer.clone());
+        }
+        header::Entry::Occupied(mut entry) => {
+            let chain = joined(entry.iter().chain([peer]), b", ");
+            entry.insert(chain);
+        }
+    }
+    headers.entry(X_FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+}
+
+/// Rewrites a response's headers or trailers for the client.
+pub fn prepare_response(headers: &mut HeaderMap) {
+    let scan = HeaderScan::of(headers);
+    remove_scanned(headers, scan);
+}
+
+fn remove_scanned(headers: &mut HeaderMap, scan: HeaderScan) {
+    if scan.has_hop_by_hop {
+        remove_hop_by_hop(headers);
+    }
+    if scan.has_ambiguous_length {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+}
+
+/// The function's part of the target: everything from `offset` on, unchanged.
+pub(crate) fn inner_target(target: &PathAndQuery, offset: usize) -> Uri {
+    let rest = &target.as_str()[offset..];
+    let inner = match rest.as_bytes().first() {
+        Some(b'/') => PathAndQuery::try_from(rest),
+        // `/function/name` or `/function/name?query`
+        _ => PathAndQuery::try_from(format!("/{rest}")),
+    };
+    Uri::from(inner.expect("a suffix of a valid target that starts with a slash is one"))
+}
+
+/// Prepends an endpoint's base path, which starts with a slash and does not end with one. `None`: the result is too
+/// long.
+pub(crate) fn below(base: &str, inner: &Uri) -> Option<Uri> {
+    let inner = inner.path_and_query().map_or("/", PathAndQuery::as_str);
+    PathAndQuery::try_from(format!("{base}{inner}")).ok().map(Uri::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(headers: &[(&'static str, &'static str)]) -> HeaderMap {
+        let pair = |&(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
+        headers.iter().map(pair).collect()
+    }
+
+    #[track_caller]
+    fn check(given: &[(&'static str, &'static str)], forwarded: &[(&'static str, &'static str)]) {
+        let mut headers = HeaderMap::new();
+        for (name, value) in given {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        let scan = HeaderScan::of(&headers);
+        prepare_request(&mut headers, scan, None, &HeaderValue::from_static("1.2.3.4"));
+        assert_eq!(headers, map(forwarded));
+    }
+
+    #[test]
+    fn adds_forwarded_headers() {
+        check(
+            &[("host", "api.example.com"), ("accept", "*/*")],
+            &[
+                ("host", "api.example.com"),
+                ("accept", "*/*"),
+                ("x-forwarded-for", "1.2.3.4"),
+                ("x-forwarded-host", "api.example.com"),
+                ("x-forwarded-proto", "http"),
+            ],
+        );
+    }
+
+    #[test]
+    fn keeps_and_extends_forwarded_headers_of_an_ingress() {
+        check(
+            &[
+                ("host", "slimfaas"),
+                ("x-forwarded-for", "9.9.9.9"),
+                ("x-forwarded-for", "8.8.8.8"),
+                ("x-forwarded-host", "api.example.com"),
+                ("x-forwarded-proto", "https"),
+            ],
+            &[
+                ("host", "slimfaas"),
+                ("x-forwarded-for", "9.9.9.9, 8.8.8.8, 1.2.3.4"),
+                ("x-forwarded-host", "api.example.com"),
+                ("x-forwarded-proto", "https"),
+            ],
+        );
+    }
+
+    #[test]
+    fn removes_hop_by_hop_and_reserved_headers() {
+        check(
+            &[
+                ("host", "h"),
+                ("connection", "close, X-Private"),
+                ("x-private", "1"),
+                ("keep-alive", "timeout=5"),
+                ("transfer-encoding", "chunked"),
+                ("te", "trailers"),
+                ("expect", "100-continue"),
+                ("x-slimfaas-job", "j"),
+                ("x-slimfaas-job-signature", "s"),
+            ],
+            &[
+                ("host", "h"),
+                ("te", "trailers"),
+                ("x-forwarded-for", "1.2.3.4"),
+                ("x-forwarded-host", "h"),
+                ("x-forwarded-proto", "http"),
+            ],
+        );
+    }
+
+    #[test]
+    fn prepends_the_base_path() {
+        let inner: Uri = "/a/?b=c".parse().expect("a valid target");
+        assert_eq!(below("/api/v1", &inner).expect("short").to_string(), "/api/v1/a/?b=c");
+        let long: Uri = format!("/{}", "a".repeat(65_500)).parse().expect("a valid target");
+        assert_eq!(below("/a-base-path-of-more-than-34-characters", &long), None);
+    }
+
+    #[test]
+    fn names_of_the_gateway_are_reserved() {
+        for (name, expected) in [
+            ("slimfaas-element-id", true),
+            ("slimfaas_last_try", true),
+            ("x-slimfaas-job", true),
+            ("x_slimfaas-anything", true),
+            ("slimfaas", false),
+            ("x-slimfaast", false),
+            ("my-slimfaas-id", false),
+        ] {
+            assert_eq!(is_reserved(name.as_bytes()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn removes_forbidden_trailers() {
+        let mut trailers = map(&[
+            ("x-sum", "1"),
+            ("x-slimfaas-job", "j"),
+            ("x-forwarded-for", "1.2.3.4"),
+            ("connection", "x-hop"),
+            ("x-hop", "1"),
+            ("te", "trailers"),
+            ("content-length", "5"),
+        ]);
+        clean_trailers(&mut trailers);
+        assert_eq!(trailers, map(&[("x-sum", "1")]));
+    }
+
+    #[test]
+    fn joins_split_cookies() {
+        let mut headers = HeaderMap::new();
+        for cookie in ["a=b", "c=d", "e=f"] {
+            headers.append(header::COOKIE, HeaderValue::from_static(cookie));
+        }
+        join_cookies(&mut headers);
+        assert_eq!(headers, map(&[("cookie", "a=b; c=d; e=f")]));
+    }
+
+    #[test]
+    fn keeps_only_plain_lengths() {
+        for (lengths, kept) in
+            [(&["5"][..], true), (&["5, 5"], false), (&["5", "5"], false), (&["+5"], false), (&[""], false)]
+        {
+            let mut headers = HeaderMap::new();
+            for length in lengths {
+                headers.append(header::CONTENT_LENGTH, HeaderValue::from_static(length));
+            }
+            prepare_response(&mut headers);
+            assert_eq!(headers.contains_key(header::CONTENT_LENGTH), kept, "{lengths:?}");
+        }
+    }
+
+    #[test]
+    fn the_target_is_cut_byte_for_byte() {
+        for (target, offset, expected) in [
+            ("/function/f", 11, "/"),
+            ("/function/f/", 11, "/"),
+            ("/function/f?a=b", 11, "/?a=b"),
+            ("/function/f/a%2Fb//c/?x=/function/g", 11, "/a%2Fb//c/?x=/function/g"),
+        ] {
+            let target: PathAndQuery = target.parse().expect("a valid target");
+            assert_eq!(inner_target(&target, offset).to_string(), expected);
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The interface to the routes that the gateway answers itself. The proxy knows none of them: it passes on every
+//! request that is not for a function.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::LocalBoxFuture;
+use http::uri::PathAndQuery;
+use http::{Response, request};
+use hyper::body::Body as _;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_telemetry::trace::TraceContext;
+
+use crate::body::Body;
+use crate::body_limits;
+use crate::budget::body::Purpose;
+use crate::caller::Connection;
+use crate::outcome::RequestOutcome;
+use crate::pages::Pages;
+use crate::rejection::Rejection;
+use crate::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::streams::Stream;
+use crate::trace::{self, Trace};
+
+/// The handler of all requests that are not for a function.
+pub trait OwnRoutes: Send + Sync + 'static {
+    /// Routes, authorizes and answers a request. It runs on a traffic thread, so it must not block.
+    fn serve<'a>(&'a self, request: OwnRequest<'a>) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>>;
+
+    /// Returns whether responses for `path` must never get CORS headers, even for an allowed origin.
+    fn is_same_origin_only(&self, path: &str) -> bool;
+}
+
+/// The reason why [`OwnRoutes`] has no response.
+#[derive(Debug)]
+pub enum OwnFailure {
+    /// The request is rejected, and is logged and counted as a rejection.
+    Rejected(Rejection),
+    /// The client disconnected before the end of its request.
+    ClientGone,
+}
+
+impl<E: Into<Rejection>> From<E> for OwnFailure {
+    fn from(error: E) -> Self {
+        Self::Rejected(error.into())
+    }
+}
+
+/// A request for [`OwnRoutes`], with access to its connection, body and trace.
+pub struct OwnRequest<'a> {
+    /// The method, headers and extensions.
+    pub head: &'a request::Parts,
+    /// The path and query.
+    pub target: &'a PathAndQuery,
+    connection: &'a Connection,
+    stream: Option<&'a Stream>,
+    body: Option<ClientBody>,
+    trace: &'a mut Trace,
+}
+
+impl OwnRequest<'_> {
+    /// Counts the request against the connection budget. Every route except health probes must call this first.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::TooManyConnections`] if the budget is exhausted.
+    pub fn admit(&self) -> Result<(), Rejection> {
+        self.connection.admit(self.stream)
+    }
+
+    /// Returns the address that the request's resources are accounted to. It gives no permissions.
+    pub fn client(&self) -> IpAddr {
+        self.connection.client(&self.head.headers)
+    }
+
+    /// Authenticates the sender by its connection, which may take milliseconds the first time.
+    pub async fn caller(&self) -> Caller {
+        self.connection.caller(self.head).await
+    }
+
+    /// Returns the checks against cross-site requests.
+    pub fn pages(&self) -> &Pages {
+        &self.connection.core.gateway.pages
+    }
+
+    /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return an empty body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body exceeds `limit` bytes or the memory budget, arrives too slowly, or is incomplete.
+    pub async fn read_body(&mut self, workload: FunctionId, limit: u64) -> Result<Bytes, OwnFailure> {
+        let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
+        if body.size_hint().exact().is_some_and(|length| length > limit) {
+            return Err(Rejection::BodyTooLarge { limit }.into());
+        }
+        let gateway = &self.connection.core.gateway;
+        let body = RequestBody::new(body, BodyLimits { bytes: limit, ..body_limits(&gateway.limits) });
+        let mut buffer = gateway.body_memory.buffer(self.client(), Purpose::Own(workload)).await?;
+        let arrival = Arc::clone(buffer.arrival());
+        let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
+        match arrival.unless_revoked(reading).await? {
+            Ok(Ok(whole)) => Ok(whole),
+            Ok(Err(_larger)) => Err(Rejection::BodyTooLarge { limit }.into()),
+            Err(fault) => Err(fault.rejection().map_or(OwnFailure::ClientGone, OwnFailure::Rejected)),
+        }
+    }
+
+    /// Starts the producer span of a message for `destination`, and returns its context if the request is traced.
+    pub fn begin_send(&mut self, destination: &str) -> Option<TraceContext> {
+        trace::begin_send(self.trace, &destination.into()).0
+    }
+
+    /// Ends the producer span with the id of the stored message.
+    pub fn end_send(&mut self, id: String) {
+        trace::end_send(self.trace, Some(id));
+    }
+}
+
+/// Passes a request to [`OwnRoutes`] and records its outcome.
+pub(crate) async fn serve(
+    connection: &Connection,
+    stream: Option<&Stream>,
+    head: &request::Parts,
+    target: &PathAndQuery,
+    body: ClientBody,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
+    let request = OwnRequest { head, target, connection, stream, body: Some(body), trace: &mut outcome.trace };
+    let served = connection.core.gateway.own.serve(request).await;
+    match served {
+        Ok(response) => outcome.answer(response),
+        Err(OwnFailure::Rejected(rejection)) => outcome.reject(rejection),
+        Err(OwnFailure::ClientGone) => outcome.abandon(),
+    }
+}

@@ -1,0 +1,26 @@
+//! The hook for a listening port that has its own access control.
+
+use http::{HeaderMap, request};
+
+use crate::pages::Pages;
+use crate::rejection::Rejection;
+use crate::router::Route;
+
+/// Access control for a whole port, function calls included. Such a port has neither CORS nor the fast path.
+pub trait PortGuard: Send + Sync + 'static {
+    /// Authorizes a request, given the result of routing, and returns the route to serve. If it adds an
+    /// [`Access`](slimfaas_model::caller::Access) to the extensions of `head`, the caller is `Caller::Gateway`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the rejection for the client.
+    fn authorize<'r>(
+        &self,
+        pages: &Pages,
+        head: &mut request::Parts,
+        route: Result<Route<'r>, Rejection>,
+    ) -> Result<Route<'r>, Rejection>;
+
+    /// Rewrites the headers of a response on the port.
+    fn protect(&self, headers: &mut HeaderMap);
+}

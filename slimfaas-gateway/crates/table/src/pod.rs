@@ -1,0 +1,55 @@
+//! The pods of a function, as a cluster reports them. Pure.
+
+use std::sync::Arc;
+
+use slimfaas_model::address::Address;
+
+/// A pod of a function; in a local cluster, a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pod {
+    /// Name of the pod.
+    pub name: Arc<str>,
+    /// Address that serves requests, once known.
+    pub address: Option<Address>,
+    /// Prefix of request paths, from the URL template: starts with a slash, does not end with one.
+    pub base_path: Option<Arc<str>>,
+    /// Current lifecycle state.
+    pub state: PodState,
+    /// The cluster's explanation of a failed or pending state.
+    pub message: Option<Arc<str>>,
+}
+
+impl Pod {
+    /// Returns whether the pod may receive requests.
+    pub fn is_ready(&self) -> bool {
+        self.state == PodState::Ready
+    }
+}
+
+/// The lifecycle state of a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PodState {
+    /// The pod has not started. Holds the reason if it is known (`Unschedulable`, `PortRangeExhausted`).
+    Pending(Option<String>),
+    /// The pod has started but is not ready.
+    Starting,
+    /// The pod serves requests.
+    Ready,
+    /// The pod finishes in-flight requests and receives no new ones.
+    Terminating,
+    /// The pod's container is waiting or terminated for this reason (`CrashLoopBackOff`).
+    Failed(String),
+}
+
+impl PodState {
+    /// Returns the name that SlimFaas (.NET) uses in its status stream.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Ready => "Running",
+            Self::Starting => "Starting",
+            Self::Terminating => "Terminating",
+            Self::Pending(None) => "Pending",
+            Self::Pending(Some(reason)) | Self::Failed(reason) => reason,
+        }
+    }
+}

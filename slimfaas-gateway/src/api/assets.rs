@@ -1,0 +1,155 @@
+//! The dashboard's static files, embedded in the binary. Debug builds read them from the source directory on each
+//! request.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Response, StatusCode, header, request};
+use slimfaas_proxy::body::Body;
+
+macro_rules! embedded {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard/", $name)))),*]
+    };
+}
+
+/// Name and content of each file in `slimfaas-gateway/dashboard`.
+const EMBEDDED: &[(&str, &str)] = embedded![
+    "actions.js",
+    "api.js",
+    "app.js",
+    "charts.js",
+    "details.js",
+    "dom.js",
+    "format.js",
+    "functions.js",
+    "gateways.js",
+    "icon.svg",
+    "index.html",
+    "jobs.js",
+    "logs.js",
+    "queues.js",
+    "request.js",
+    "schema.js",
+    "sign-in.js",
+    "stream.js",
+    "style.css",
+    "table.js",
+    "traffic.js"
+];
+
+const MEDIA_TYPES: [(&str, &str); 4] = [
+    (".html", "text/html; charset=utf-8"),
+    (".css", "text/css; charset=utf-8"),
+    (".js", "text/javascript; charset=utf-8"),
+    (".svg", "image/svg+xml"),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DashboardFile {
+    media_type: &'static str,
+    content: Bytes,
+}
+
+impl DashboardFile {
+    /// Returns the requested file, or `None` if the request is not for one.
+    pub(super) fn find(method: &Method, path: &str) -> Option<Self> {
+        if !matches!(*method, Method::GET | Method::HEAD) {
+            return None;
+        }
+        let name = path.strip_prefix('/')?;
+        let name = if name.is_empty() { "index.html" } else { name };
+        let (_, media_type) = MEDIA_TYPES.iter().find(|(ending, _)| name.ends_with(ending))?;
+        Some(Self { media_type, content: read(name)? })
+    }
+
+    pub(super) fn respond(self, head: &request::Parts) -> Response<Body> {
+        let mut hasher = DefaultHasher::new();
+        self.content.hash(&mut hasher);
+        let tag = format!("\"{:016x}\"", hasher.finish());
+        let is_known = head.headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
+        let mut response = Response::new(if is_known { Body::empty() } else { Body::full(self.content) });
+        if is_known {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+        }
+        let headers = response.headers_mut();
+        headers.insert(header::ETAG, HeaderValue::try_from(tag).expect("quoted digits are a header's value"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.media_type));
+        response
+    }
+}
+
+fn read(name: &str) -> Option<Bytes> {
+    if cfg!(debug_assertions)
+        && let Some(text) = read_source(name)
+    {
+        return Some(text);
+    }
+    let (_, text) = EMBEDDED.iter().find(|(known, _)| *known == name)?;
+    Some(Bytes::from_static(text.as_bytes()))
+}
+
+/// Reads a file from the source directory, so that edits need no rebuild. Blocking is acceptable in debug builds.
+fn read_source(name: &str) -> Option<Bytes> {
+    if name.contains('/') {
+        return None;
+    }
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
+    std::fs::read(dir.join(name)).ok().map(Bytes::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Size limit of all files together, so that the dashboard loads quickly even over a slow port-forward.
+    const BYTES_MAX: usize = 120 << 10;
+
+    #[test]
+    fn every_file_of_the_dir_is_embedded() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
+        let names = std::fs::read_dir(dir).expect("it is there").map(|entry| entry.expect("readable").file_name());
+        let names: BTreeSet<String> = names.map(|name| name.into_string().expect("UTF-8")).collect();
+        let embedded: BTreeSet<String> = EMBEDDED.iter().map(|(name, _)| (*name).to_owned()).collect();
+        assert_eq!(names, embedded, "list all files in {}", file!());
+        let total: usize = EMBEDDED.iter().map(|(_, text)| text.len()).sum();
+        assert!(total <= BYTES_MAX, "{total} bytes");
+    }
+
+    #[test]
+    fn only_files_of_the_dir_are_found() {
+        let find = |method, path| DashboardFile::find(&method, path).map(|file| file.media_type);
+        assert_eq!(find(Method::GET, "/"), Some("text/html; charset=utf-8"));
+        assert_eq!(find(Method::HEAD, "/index.html"), Some("text/html; charset=utf-8"));
+        for path in [
+            "/../src/lib.rs",
+            "/../dashboard/index.html",
+            "/x/index.html",
+            "//index.html",
+            "/openapi.json",
+            "/absent.js",
+        ] {
+            assert_eq!(find(Method::GET, path), None, "{path}");
+        }
+        assert_eq!(find(Method::POST, "/"), None);
+    }
+
+    #[test]
+    fn an_unchanged_file_is_not_sent_again() {
+        let file = || DashboardFile::find(&Method::GET, "/").expect("it is there");
+        let head = |tag: Option<&HeaderValue>| {
+            let mut head = http::Request::new(()).into_parts().0;
+            head.headers.extend(tag.map(|tag| (header::IF_NONE_MATCH, tag.clone())));
+            head
+        };
+        let first = file().respond(&head(None));
+        assert_eq!(
+            (first.status(), &first.headers()["cache-control"]),
+            (StatusCode::OK, &HeaderValue::from_static("no-cache"))
+        );
+        assert_eq!(file().respond(&head(first.headers().get("etag"))).status(), StatusCode::NOT_MODIFIED);
+    }
+}

@@ -1,0 +1,176 @@
+//! The table of the gateway's own routes: their paths, required permissions and handlers.
+
+use futures::future::LocalBoxFuture;
+use http::uri::PathAndQuery;
+use http::{Method, Response};
+use slimfaas_proxy::body::Body;
+use slimfaas_proxy::own::{OwnFailure, OwnRequest, OwnRoutes};
+use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::router::allow;
+
+use super::assets::DashboardFile;
+use super::jobs::JobRoute;
+use super::queue::QueueRoute;
+use super::{Api, documents, health, history, jobs, logs, page, queue, status, wake};
+
+/// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ApiRoute<'a> {
+    Health,
+    Ready,
+    Metrics,
+    Page,
+    Document,
+    StatusAll,
+    StatusStream,
+    Status { name: &'a str },
+    History { name: &'a str },
+    Logs { name: &'a str },
+    WakeAll,
+    Wake { name: &'a str },
+    QueuedRequest { id: &'a str },
+    Queue(QueueRoute<'a>),
+    Job(JobRoute<'a>),
+}
+
+impl<'a> ApiRoute<'a> {
+    /// Finds the route of a request. Routes are case sensitive and not percent-decoded.
+    pub(super) fn parse(method: &Method, target: &'a PathAndQuery) -> Result<Self, Rejection> {
+        const READ: &str = "GET, HEAD";
+        let path = target.path().strip_prefix('/').ok_or(Rejection::NotFound)?;
+        // No route has more than five segments, so the rest of a longer path is not split.
+        let segments: Vec<&str> = path.splitn(6, '/').collect();
+        let (allowed, route) = match segments[..] {
+            [""] => ("GET, HEAD, POST", Self::Page),
+            ["health"] => (READ, Self::Health),
+            ["ready"] => (READ, Self::Ready),
+            ["metrics"] => (READ, Self::Metrics),
+            ["openapi.json"] => (READ, Self::Document),
+            ["status-functions"] => (READ, Self::StatusAll),
+            ["status-functions-stream"] => ("GET", Self::StatusStream),
+            ["wake-functions"] => ("GET, POST", Self::WakeAll),
+            // Names are never empty.
+            [_, "", ..] => return Err(Rejection::NotFound),
+            ["status-function", name] => (READ, Self::Status { name }),
+            ["status-function", name, "history"] => (READ, Self::History { name }),
+            ["status-function", name, "logs"] => (READ, Self::Logs { name }),
+            ["wake-function", name] => ("GET, POST", Self::Wake { name }),
+            ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
+            ["async-functions", name, ref rest @ ..] => {
+                return queue::route(method, name, rest, target.query()).map(Self::Queue);
+            }
+            _ => return jobs::route(method, target).ok_or(Rejection::NotFound)?.map(Self::Job),
+        };
+        allow(method, allowed).map(|()| route)
+    }
+
+    /// Returns whether the dashboard's viewers are denied: the route changes something, or shows logs or payloads.
+    pub(super) fn needs_administrator(self) -> bool {
+        match self {
+            Self::Health
+            | Self::Ready
+            | Self::Metrics
+            | Self::Document
+            | Self::StatusAll
+            | Self::StatusStream
+            | Self::Status { .. }
+            | Self::History { .. }
+            | Self::QueuedRequest { .. } => false,
+            Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
+            Self::Queue(route) => route.action.needs_administrator(),
+            Self::Job(route) => route.action.needs_administrator(),
+        }
+    }
+}
+
+impl OwnRoutes for Api {
+    fn serve<'a>(&'a self, request: OwnRequest<'a>) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>> {
+        Box::pin(dispatch(self, request))
+    }
+
+    fn is_same_origin_only(&self, path: &str) -> bool {
+        is_confidential(path)
+    }
+}
+
+/// Calls the handler of a request. Failed routing, admission and authorization return early and count as rejections
+/// in the metrics; an error of the handler itself is an ordinary response.
+async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, OwnFailure> {
+    let (head, query) = (request.head, request.target.query());
+    // Only the dashboard's port sets this extension.
+    if let Some(file) = head.extensions.get::<DashboardFile>() {
+        request.admit()?;
+        return Ok(file.clone().respond(head));
+    }
+    let route = ApiRoute::parse(&head.method, request.target)?;
+    if !matches!(route, ApiRoute::Health | ApiRoute::Ready) {
+        request.admit()?;
+    }
+    let answer = match route {
+        ApiRoute::Health => Ok(health::alive()),
+        ApiRoute::Ready => Ok(health::ready(&api.readiness, api.kernel_identifies_callers.map(|ask| ask()))),
+        ApiRoute::Metrics => health::metrics(api).await,
+        ApiRoute::Page => page::answer(api, &head.method, query),
+        ApiRoute::Document => documents::answer(api, &request).await,
+        ApiRoute::StatusAll => Ok(status::all(&api.table, &*api.cluster)),
+        ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, name),
+        ApiRoute::StatusStream => {
+            let changes = query.is_some_and(|query| query.split('&').any(|pair| pair == "changes=true"));
+            api.stream.open(request.client(), api.tokens.access(head), changes)
+        }
+        ApiRoute::WakeAll => Ok(wake::all(api)),
+        ApiRoute::Wake { name } => wake::one(api, name),
+        ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. } if !api.tokens.is_authorized(head) => {
+            return Err(Rejection::NotFound.into());
+        }
+        ApiRoute::Logs { name } => logs::answer(api, name, query).await,
+        ApiRoute::QueuedRequest { id } => queue::find_anywhere(api.store.as_ref(), &api.reads, id).await,
+        ApiRoute::History { name } => {
+            let function = queue::authorize(api, &request, name).await?;
+            history::answer(&api.table, &api.history, &function)
+        }
+        ApiRoute::Queue(route) => {
+            let function = queue::authorize(api, &request, route.name).await?;
+            queue::answer(api, &function, route).await
+        }
+        // Boxed to keep the future of other routes small.
+        ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
+    };
+    Ok(answer.unwrap_or_else(Rejection::into_response))
+}
+
+/// Returns whether no other origin may read the path, even a listed one. Queued requests contain tokens and cookies of
+/// other callers, the history of a function names its callers, and its log may contain anything.
+fn is_confidential(path: &str) -> bool {
+    path.starts_with("/async-functions/")
+        || path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_origins_cannot_read_queues_history_or_logs() {
+        for path in ["/async-functions/f/dead-letters", "/status-function/f/history", "/status-function/f/logs"] {
+            assert!(is_confidential(path), "{path}");
+        }
+        for path in ["/function/f", "/async-function/f", "/status-function/f"] {
+            assert!(!is_confidential(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn rejects_unknown_paths_and_methods() {
+        let check = |target, expected| {
+            assert_eq!(ApiRoute::parse(&Method::GET, &PathAndQuery::from_static(target)), Err(expected), "{target}");
+        };
+        for target in
+            ["/health/", "/status-function//logs", "/async-functions/f", "/async-functions/f/dead-letters/1/replay/x"]
+        {
+            check(target, Rejection::NotFound);
+        }
+        check("/async-functions/f/dead-letters/1/replay", Rejection::MethodNotAllowed { allow: "POST" });
+        check("/job/report/1", Rejection::MethodNotAllowed { allow: "DELETE" });
+    }
+}

@@ -1,0 +1,214 @@
+//! Bearer tokens, read from files. A request with a token has the permissions of its role, even from outside.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use http::{HeaderMap, header, request};
+use rand::RngCore as _;
+use slimfaas_config::Config;
+use slimfaas_model::caller::Access;
+use slimfaas_runtime::drain;
+use subtle::ConstantTimeEq;
+
+/// Minimum token length; shorter tokens can be guessed and are ignored. `openssl rand -base64 32` makes 44 characters.
+const CHARACTERS_MIN: usize = 32;
+
+const FILE_BYTES_MAX: u64 = 4096;
+
+/// Reload interval. Kubernetes itself takes about a minute to update a Secret in a pod.
+const READ_EVERY: Duration = Duration::from_secs(5);
+
+/// Random bytes in a token that the gateway generates.
+const RANDOM_BYTES: usize = 32;
+
+/// The tokens of all roles. A role without a token file has no members.
+#[derive(Clone)]
+pub(crate) struct RoleTokens {
+    pub(crate) admin: Option<Arc<RoleToken>>,
+    viewer: Option<Arc<RoleToken>>,
+}
+
+impl RoleTokens {
+    pub(crate) fn load(config: &Config) -> Self {
+        let load = |role, file: &Option<PathBuf>| file.clone().map(|file| Arc::new(RoleToken::in_file(role, file)));
+        Self {
+            admin: load("administrator", &config.admin_token_file),
+            viewer: load("viewer", &config.viewer_token_file),
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<RoleToken>> {
+        self.admin.iter().chain(&self.viewer)
+    }
+
+    /// Returns the role of a request. The dashboard's port has replaced the token by an extension.
+    pub(super) fn access(&self, head: &request::Parts) -> Access {
+        head.extensions.get().copied().unwrap_or_else(|| self.access_by_token(&head.headers))
+    }
+
+    pub(super) fn access_by_token(&self, headers: &HeaderMap) -> Access {
+        let has = |token: &Option<Arc<RoleToken>>| token.as_ref().is_some_and(|token| token.authorizes(headers));
+        if has(&self.admin) {
+            Access::Administrator
+        } else if has(&self.viewer) {
+            Access::Viewer
+        } else {
+            Access::None
+        }
+    }
+
+    /// Returns whether the request may use every queue and job. That includes viewers on the dashboard's port, which
+    /// lets them reach only read-only routes.
+    pub(super) fn is_authorized(&self, head: &request::Parts) -> bool {
+        head.extensions.get::<Access>().is_some() || self.access_by_token(&head.headers) == Access::Administrator
+    }
+}
+
+/// The first line of a file, cached. Without the file, no client has the role.
+pub(crate) struct RoleToken {
+    /// Name of the role, for log lines.
+    role: &'static str,
+    file: PathBuf,
+    /// The current token; empty if there is none.
+    token: ArcSwap<String>,
+}
+
+impl RoleToken {
+    pub(crate) fn in_file(role: &'static str, file: PathBuf) -> Self {
+        let token = Self { role, file, token: ArcSwap::default() };
+        token.refresh();
+        token
+    }
+
+    /// Reloads the file until `end`, so that a changed Secret applies without a restart.
+    pub(crate) async fn follow(self: Arc<Self>, mut end: drain::Watch) {
+        while tokio::time::timeout(READ_EVERY, end.signaled()).await.is_err() {
+            self.refresh();
+        }
+    }
+
+    /// Reloads the file. This blocks, so it must not run on a traffic thread.
+    fn refresh(&self) {
+        let read = self.read();
+        let token = read.as_deref().unwrap_or_default();
+        if **self.token.load() == token {
+            return;
+        }
+        let (role, file) = (self.role, self.file.display());
+        match &read {
+            Err(error) => {
+                tracing::warn!(%error, %file, "failed to read the {role} token; no request is authorized by it")
+            }
+            Ok(token) if token.len() < CHARACTERS_MIN => {
+                tracing::warn!(%file, "ignoring the {role} token: it needs {CHARACTERS_MIN} characters");
+            }
+            Ok(_) => tracing::info!(%file, "loaded a new {role} token"),
+        }
+        self.token.store(Arc::new(token.to_owned()));
+    }
+
+    fn read(&self) -> io::Result<String> {
+        let mut text = String::new();
+        File::open(&self.file)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+        Ok(text.lines().next().unwrap_or_default().trim().to_owned())
+    }
+
+    /// The token, if it is valid.
+    pub(crate) fn current(&self) -> Option<Arc<String>> {
+        Some(self.token.load_full()).filter(|token| token.len() >= CHARACTERS_MIN)
+    }
+
+    /// Checks `Authorization: Bearer …`.
+    fn authorizes(&self, headers: &HeaderMap) -> bool {
+        bearer(headers).is_some_and(|sent| matches(&self.token.load(), sent))
+    }
+}
+
+/// Writes a random token into the file, unless it exists. Only this user can read it.
+pub(crate) fn create_file(file: &Path) -> io::Result<()> {
+    let mut random = [0; RANDOM_BYTES];
+    rand::rngs::OsRng.fill_bytes(&mut random);
+    let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(file) {
+        Ok(mut created) => writeln!(created, "{token}"),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+fn matches(token: &str, sent: &str) -> bool {
+    token.len() >= CHARACTERS_MIN && bool::from(token.as_bytes().ct_eq(sent.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+    #[test]
+    fn only_the_whole_token_matches() {
+        let other = format!("{}X", &TOKEN[..31]);
+        for (token, sent, expected) in [
+            (TOKEN, TOKEN, true),
+            (TOKEN, &other, false),
+            (TOKEN, &TOKEN[..31], false),
+            (TOKEN, "", false),
+            (&TOKEN[..31], &TOKEN[..31], false),
+            ("", "", false),
+        ] {
+            assert_eq!(matches(token, sent), expected, "{token:?} {sent:?}");
+        }
+    }
+
+    #[test]
+    fn accepts_the_bearer_token_and_reloads_its_file() {
+        let file = std::env::temp_dir().join(format!("slimfaas-admin-{}", std::process::id()));
+        let token = RoleToken::in_file("administrator", file.clone());
+        let authorizes = |value: &str| {
+            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().expect("a header's value"))]);
+            token.authorizes(&headers)
+        };
+        assert!(!authorizes(&format!("Bearer {TOKEN}")), "there is no file yet");
+        std::fs::write(&file, format!("{TOKEN}\n")).expect("it can be written");
+        assert!(!authorizes(&format!("Bearer {TOKEN}")), "requests do not read the file");
+        token.refresh();
+        for (value, expected) in [
+            (format!("Bearer {TOKEN}"), true),
+            (format!("bearer  {TOKEN}"), true),
+            (format!("Basic {TOKEN}"), false),
+            (TOKEN.to_owned(), false),
+            ("Bearer".to_owned(), false),
+        ] {
+            assert_eq!(authorizes(&value), expected, "{value}");
+        }
+        assert!(!token.authorizes(&HeaderMap::new()));
+        std::fs::write(&file, "").expect("it can be written");
+        token.refresh();
+        assert!(!authorizes(&format!("Bearer {TOKEN}")) && !authorizes("Bearer "));
+        std::fs::remove_file(&file).expect("it is there");
+    }
+
+    #[test]
+    fn creates_a_valid_token_once() {
+        let dir = tempfile::tempdir().expect("it can be created");
+        let file = dir.path().join("token");
+        let mut seen = Vec::new();
+        for _ in 0..2 {
+            create_file(&file).expect("it can be written");
+            seen.extend(RoleToken::in_file("administrator", file.clone()).current());
+        }
+        assert_eq!((seen.len(), seen[0].len()), (2, 2 * RANDOM_BYTES));
+        assert_eq!(seen[0], seen[1], "an existing file is kept");
+    }
+}

@@ -1,0 +1,28 @@
+//! Benchmarks on Kubernetes: `cargo xtask cluster compare hpa` and `cargo xtask cluster compare cold-starts`. They use
+//! the fixtures of the e2e suite.
+#![expect(clippy::disallowed_methods, reason = "benchmarks use the environment, the clock and sockets directly")]
+#![expect(dead_code, reason = "the e2e suite uses more of the shared modules")]
+
+#[path = "../tests/e2e/autoscalers.rs"]
+mod autoscalers;
+#[path = "../tests/e2e/cluster.rs"]
+mod cluster;
+#[path = "../tests/e2e/fixture.rs"]
+mod fixture;
+#[path = "../tests/e2e/freezable.rs"]
+mod freezable;
+#[path = "../tests/e2e/functions.rs"]
+mod functions;
+
+#[path = "cluster/applications.rs"]
+mod applications;
+#[path = "cluster/hpa.rs"]
+mod hpa;
+
+fn main() -> anyhow::Result<()> {
+    match std::env::args().nth(1).as_deref() {
+        Some("hpa") => hpa::compare(),
+        Some("cold-starts") => applications::compare(),
+        _ => anyhow::bail!("expected the argument hpa or cold-starts: run cargo xtask cluster compare"),
+    }
+}

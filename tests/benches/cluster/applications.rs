@@ -1,0 +1,197 @@
+//! Compares cold starts of real applications with thawing their frozen pods. `docs/freezing.md` has the results.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use slimfaas_tests::report;
+use slimfaas_tests::tools;
+
+use super::cluster::{TIMEOUT, wait};
+use super::fixture::Fixture;
+use super::freezable::{
+    NEVER_PAGE_OUT, PAGE_OUT_AT_ONCE, QUIET, Zram, application, install, is_frozen, memory, pod_of, wait_frozen,
+};
+
+/// Environment variable with the number of thaws of each application; 50 by default.
+const WAKES: &str = "SLIMFAAS_FREEZE_WAKES";
+const COLD_STARTS: usize = 5;
+/// Pods of the same application that are frozen together.
+const MANY_PODS: u64 = 30;
+/// Maximum startup time of a JVM on a busy machine.
+const START: Duration = Duration::from_secs(300);
+
+/// Returns the name and command of each application. The pods mount the binaries from this machine.
+fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
+    let words = |command: &[&str]| command.iter().map(|word| (*word).to_owned()).collect();
+    let node = "require('http').createServer((_, answer) => answer.end('[]')).listen(8080)";
+    let python = "from wsgiref.simple_server import make_server as make\n\
+                  def app(_, start):\n start('200 OK', []); return [b'[]']\n\
+                  make('', 8080, app).serve_forever()";
+    let fileserver = tools::find("fileserver")?;
+    Ok(vec![
+        ("spring-boot", words(&["/usr/bin/java", "-jar", &spring()?.display().to_string()])),
+        ("node", words(&["/usr/bin/node", "-e", node])),
+        ("python", words(&["/usr/bin/python3", "-c", python])),
+        ("go", words(&[&fileserver.display().to_string(), ":8080", "/etc/ssl"])),
+    ])
+}
+
+/// Builds the Spring Boot application.
+fn spring() -> Result<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let out = root.join("../target/applications");
+    std::fs::create_dir_all(&out)?;
+    let out = out.canonicalize()?;
+    let mut maven = Command::new("mvn");
+    maven.args(["--quiet", "--batch-mode", "package"]).arg(format!("-Dout={}", out.display()));
+    ensure!(maven.current_dir(root.join("applications/spring")).status()?.success(), "Maven has failed");
+    Ok(out.join("spring.jar"))
+}
+
+/// Returns the latency of one request through the gateway.
+fn call(fixture: &Fixture, name: &str) -> Result<Duration> {
+    let began = Instant::now();
+    let answer = fixture.call(&format!("/function/{name}/"))?;
+    ensure!(answer.status == 200, "{name}: {} {}", answer.status, answer.text());
+    Ok(began.elapsed())
+}
+
+/// Returns the memory that the device uses, in MiB.
+fn zram_used() -> Result<u64> {
+    let text = std::fs::read_to_string("/sys/block/zram0/mm_stat")?;
+    let bytes: u64 = text.split_whitespace().nth(2).context("its third number")?.parse()?;
+    Ok(bytes >> 20)
+}
+
+fn percentiles(times: &mut [Duration]) -> (f64, f64) {
+    times.sort_unstable();
+    let millis = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)].as_secs_f64() * 1000.0;
+    (millis(50), millis(99))
+}
+
+/// Runs all measurements, which takes about 25 minutes and 12 GiB of memory.
+pub(super) fn compare() -> Result<()> {
+    measure("frozen", NEVER_PAGE_OUT)?;
+    measure_paged_out()?;
+    measure_many_pods()
+}
+
+fn measure_paged_out() -> Result<()> {
+    let _zram = Zram::start("16G")?;
+    measure("paged out", PAGE_OUT_AT_ONCE)
+}
+
+fn measure(how: &str, page_out: (&str, &str)) -> Result<()> {
+    let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
+    let applications = applications()?;
+    let Some(fixture) = install(&format!("applications-{}", how.replace(' ', "-")), &[QUIET, page_out])? else {
+        return Ok(());
+    };
+    report::line("| application | state | first byte, median | 99th percentile | MiB resident before → after |");
+    let mut measured = Vec::new();
+    for (name, command) in &applications {
+        fixture.apply(&application(name, command, 0)?.to_string())?;
+        fixture.wait_known(name)?;
+        if page_out == NEVER_PAGE_OUT {
+            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&fixture, name)?));
+        }
+        call(&fixture, name)?;
+        let memory = memory(&fixture, name)?;
+        measured.push((*name, memory, memory, Vec::new()));
+    }
+    // Round-robin, since each application takes some seconds to be frozen again.
+    for _ in 0..wakes {
+        for (name, before, after, times) in &mut measured {
+            wait_frozen(&fixture, name)?;
+            if page_out == PAGE_OUT_AT_ONCE {
+                wait(&format!("the memory of {name} is paged out"), TIMEOUT, || {
+                    *after = memory(&fixture, name)?;
+                    Ok((after.0 * 2 <= before.0 && after.1 > 0).then_some(()))
+                })?;
+            }
+            times.push(call(&fixture, name)?);
+        }
+    }
+    for (name, before, after, mut times) in measured {
+        let container = &pod_of(&fixture, name)?["status"]["containerStatuses"][0];
+        ensure!(container["restartCount"] == 0, "{name} has restarted");
+        let ((median, p99), before, after) = (percentiles(&mut times), before.0 / 1024, after.0 / 1024);
+        report::line(format_args!("| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"));
+    }
+    Ok(())
+}
+
+/// Median and 99th percentile of starts from zero.
+fn cold_starts(fixture: &Fixture, name: &str) -> Result<String> {
+    let mut times = Vec::new();
+    for _ in 0..COLD_STARTS {
+        if fixture.replicas("deployment", name)? > 0 {
+            // While it is in use, the gateway would start it again.
+            wait_frozen(fixture, name)?;
+            fixture.kubectl(&["scale", "deployment", name, "--replicas=0"])?;
+        }
+        wait("it has stopped", TIMEOUT, || Ok(fixture.list("pods", &format!("app={name}"))?.is_empty().then_some(())))?;
+        times.push(call(fixture, name)?);
+    }
+    let (median, slowest) = percentiles(&mut times);
+    Ok(format!("{median:.0} ms | {slowest:.0} ms"))
+}
+
+/// Measures the memory of many frozen pods, and the time to thaw all of them at once.
+fn measure_many_pods() -> Result<()> {
+    let _zram = Zram::start("16G")?;
+    let Some(fixture) = install("crowd", &[QUIET, PAGE_OUT_AT_ONCE])? else { return Ok(()) };
+    let free = || -> Result<u64> {
+        let text = std::fs::read_to_string("/proc/meminfo")?;
+        let kib =
+            text.lines().find_map(|line| line.strip_prefix("MemAvailable:")).context("MemAvailable is missing")?;
+        Ok(kib.trim().split(' ').next().context("a number")?.parse::<u64>()? / 1024)
+    };
+    let name = "spring-boot";
+    let command = applications()?.swap_remove(0).1;
+    let mut manifests = application(name, &command, MANY_PODS)?;
+    let pod = &mut manifests["items"][0]["spec"]["template"];
+    // The minimum, so that all of them stay.
+    pod["metadata"]["annotations"]["SlimFaas/ReplicasMin"] = json!(MANY_PODS.to_string());
+    // They start at once, which takes longer than this probe allows.
+    pod["spec"]["containers"][0].as_object_mut().context("a container")?.remove("livenessProbe");
+    let before = free()?;
+    fixture.apply(&manifests.to_string())?;
+    wait("all pods are ready", START * 3, || {
+        let ready = fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64();
+        Ok((ready == Some(MANY_PODS)).then_some(()))
+    })?;
+    let awake = before.saturating_sub(free()?);
+    wait("all pods are frozen", START, || Ok(is_frozen(&fixture, name)?.then_some(())))?;
+    let mut last = free()?;
+    wait("their memory is paged out", START, || {
+        std::thread::sleep(Duration::from_secs(5));
+        let now = free()?;
+        Ok((now <= std::mem::replace(&mut last, now) + 20).then_some(()))
+    })?;
+    let (asleep, compressed) = (before.saturating_sub(free()?), zram_used()?);
+    let pods = fixture.list("pods", &format!("app={name}"))?;
+    let addresses = pods.iter().filter_map(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
+    let began = Instant::now();
+    let calls: Vec<_> = addresses
+        .map(|address| {
+            std::thread::spawn(move || -> Result<Duration> {
+                let mut connection = slimfaas_tests::http1::Connection::open(std::net::SocketAddr::new(address, 8080))?;
+                connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
+                ensure!(connection.answer()?.status == 200);
+                Ok(began.elapsed())
+            })
+        })
+        .collect();
+    let times = calls.into_iter().map(|call| call.join().expect("no caller panics")).collect::<Result<Vec<_>>>()?;
+    report::line(format_args!(
+        "{} pods: {awake} MiB awake, {asleep} MiB frozen, of which {compressed} MiB are compressed memory; called at once, \
+         all have answered after {:?}",
+        times.len(),
+        times.iter().max().context("no pod has an address")?
+    ));
+    Ok(())
+}

@@ -1,0 +1,9 @@
+//! Simulations that take too long for unit tests. They use simulated time, so machine load does not affect them.
+
+mod simulation {
+    mod clocks;
+    mod limits;
+    mod planted;
+    mod scaling;
+    mod trace;
+}

@@ -1,0 +1,12 @@
+//! Concurrency limits hold across gateways despite packet loss, partitions and restarts.
+
+use slimfaas_sim::limits;
+
+#[test]
+fn limits_hold_over_all_gateways() {
+    for seed in 1..=20 {
+        if let Err(problem) = limits::run(seed) {
+            panic!("seed {seed}: {problem}");
+        }
+    }
+}

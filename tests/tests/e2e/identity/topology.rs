@@ -1,0 +1,458 @@
+//! Two nodes, each with a gateway, an agent, and every kind of caller and function. Callers are processes in the
+//! cgroups and network namespaces of real pods.
+
+use std::fs;
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use slimfaas_tests::http1::Connection;
+use slimfaas_tests::report;
+
+use crate::e2e::actor::Actor;
+use crate::e2e::cluster::{TIMEOUT, wait};
+use crate::e2e::fixture::{Fixture, Install, cluster_cgroup, in_agents, pod_cgroup};
+
+/// Kinds of callers. `watched` and `foreign` are pods of other namespaces, of which the gateway watches the first;
+/// `node` is a process of a node outside every pod, and `outside` a process of another machine.
+pub(super) const CALLERS: [&str; 8] =
+    ["neighbour", "excluded", "untrusted", "host-network", "watched", "foreign", "node", "outside"];
+/// Path that all callers request; it is private in the function `mixed`.
+pub(super) const PATH: &str = "/hello/secret";
+/// The bridge between the cluster's nodes, to which the external host is connected.
+const NODE_BRIDGE: &str = "sfnodes";
+const OUTSIDE: &str = "10.245.0.200/24";
+
+const FUNCTION: (&str, &str) = ("SlimFaas/Function", "true");
+const TWO: (&str, &str) = ("SlimFaas/ReplicasMin", "2");
+const PRIVATE: (&str, &str) = ("SlimFaas/DefaultVisibility", "Private");
+const EXCLUDES: (&str, &str) = ("SlimFaas/ExcludeDeploymentsFromVisibilityPrivate", "excluded");
+
+/// Names and annotations of the functions in the access table.
+const FUNCTIONS: &[(&str, &[(&str, &str)])] = &[
+    ("public", &[FUNCTION, TWO]),
+    ("private", &[FUNCTION, TWO, PRIVATE, EXCLUDES]),
+    ("mixed", &[FUNCTION, TWO, EXCLUDES, ("SlimFaas/PathsStartWithVisibility", "Private:/hello/secret")]),
+    ("open", &[FUNCTION, TWO, PRIVATE, EXCLUDES, ("SlimFaas/DirectAccess", "Open")]),
+    ("closed", &[FUNCTION, TWO, ("SlimFaas/DirectAccess", "Guarded")]),
+    ("untrusted", &[FUNCTION, TWO, ("SlimFaas/DefaultTrust", "Untrusted")]),
+];
+
+pub(super) struct Topology {
+    pub(super) callers: Vec<CallerActor>,
+    pub(super) fixture: Fixture,
+    nodes: [String; 2],
+    /// The cgroup of all processes of the cluster.
+    cgroup: PathBuf,
+    _external_host: ExternalHost,
+}
+
+pub(super) struct CallerActor {
+    pub(super) kind: &'static str,
+    pub(super) node: usize,
+    pub(super) actor: Actor,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct PodInfo {
+    pub(super) address: IpAddr,
+    pub(super) restarts: u64,
+    pub(super) ready: bool,
+    node: String,
+    uid: String,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ServiceAddresses {
+    pub(super) inside: SocketAddr,
+    /// Address of the NodePort on each node.
+    pub(super) outside: [SocketAddr; 2],
+}
+
+impl PodInfo {
+    pub(super) fn at(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.address, port)
+    }
+
+    fn of(pod: &Value) -> Option<Self> {
+        let text = |value: &Value| value.as_str().map(str::to_owned);
+        let container = &pod["status"]["containerStatuses"][0];
+        if !pod["metadata"]["deletionTimestamp"].is_null() {
+            return None;
+        }
+        Some(Self {
+            address: pod["status"]["podIP"].as_str()?.parse().ok()?,
+            restarts: container["restartCount"].as_u64()?,
+            ready: container["ready"].as_bool()?,
+            node: text(&pod["spec"]["nodeName"])?,
+            uid: text(&pod["metadata"]["uid"])?,
+        })
+    }
+}
+
+impl Topology {
+    /// Deploys everything and waits until the policy is enforced. Returns `None` if the test is skipped.
+    pub(super) fn deploy(test: &str) -> Result<Option<Self>> {
+        let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
+        let in_pod = in_agents(&cgroup)?;
+        let install = Install { replicas: 2, agents_cgroup: Some(&in_pod), ..Install::default() };
+        let Some(fixture) = Fixture::install(test, &install)? else { return Ok(None) };
+        let listed = fixture.cluster.nodes()?;
+        let items = listed["items"].as_array().into_iter().flatten();
+        let names = items.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect::<Vec<_>>();
+        let nodes: [String; 2] = names.try_into().ok().context("the cluster needs two nodes")?;
+        let host = ExternalHost::connect()?;
+        let mut topology = Self { callers: Vec::new(), fixture, nodes, cgroup, _external_host: host };
+        topology.populate()?;
+        Ok(Some(topology))
+    }
+
+    fn populate(&mut self) -> Result<()> {
+        for namespace in [self.namespace_of("watched"), self.namespace_of("foreign")] {
+            self.fixture.cluster.kubectl(&["create", "namespace", &namespace])?;
+        }
+        let watched = self.namespace_of("watched");
+        self.let_gateway_watch(&watched)?;
+        // RBAC comes first: the gateway is not ready until it has listed all namespaces that it watches.
+        self.fixture.kubectl(&["set", "env", "statefulset/slimfaas", &format!("SlimFaas__Namespaces={watched}")])?;
+        self.fixture.wait_ready("slimfaas", 2)?;
+        for (name, annotations) in FUNCTIONS {
+            self.apply_workload(name, annotations, false)?;
+        }
+        for name in ["neighbour", "excluded", "watched", "foreign"] {
+            self.apply_workload(name, &[], false)?;
+        }
+        self.apply_workload("host-network", &[], true)?;
+        let node_port = r#"{"spec": {"type": "NodePort"}}"#;
+        self.fixture.kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
+        self.wait_agents()?;
+        for node in 0..2 {
+            for kind in CALLERS {
+                let actor = self.caller_of(kind, node).with_context(|| format!("{kind} of node {node}"))?;
+                self.callers.push(CallerActor { kind, node, actor });
+            }
+        }
+        self.wait_guarded()
+    }
+
+    fn caller_of(&self, kind: &str, node: usize) -> Result<Actor> {
+        match kind {
+            // The network of the node itself, which its host-network pod is in too.
+            "node" => {
+                let (_, network) = self.process_of(&self.pod("host-network", node)?)?;
+                Actor::start_at(&network, &self.cgroup.join("system"))
+            }
+            // No process of the cluster.
+            "outside" => Actor::start(ExternalHost::NAME, self.cgroup.parent().context("the root is above it")?),
+            _ => self.enter(&self.pod(kind, node)?),
+        }
+    }
+
+    /// Starts an actor in a pod.
+    pub(super) fn enter(&self, pod: &PodInfo) -> Result<Actor> {
+        let (cgroup, network) = self.process_of(pod)?;
+        Actor::start_at(&network, &cgroup)
+    }
+
+    /// Starts an actor for raw packets in a pod, and drops the resets with which its kernel would abort them.
+    pub(super) fn attacker(&self, pod: &PodInfo) -> Result<Actor> {
+        let (_, network) = self.process_of(pod)?;
+        let rules =
+            "table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}";
+        let network = format!("--net={}", network.display());
+        let mut child = Command::new("nsenter").args([&network, "nft", "-f", "-"]).stdin(Stdio::piped()).spawn()?;
+        child.stdin.take().context("stdin is piped")?.write_all(rules.as_bytes())?;
+        ensure!(child.wait()?.success(), "nft rejected the rules");
+        self.enter(pod)
+    }
+
+    /// A container's cgroup, and its network namespace.
+    fn process_of(&self, pod: &PodInfo) -> Result<(PathBuf, PathBuf)> {
+        let dir = pod_cgroup(&self.cgroup, &pod.uid).context("the pod has no cgroup")?;
+        for entry in fs::read_dir(&dir)? {
+            let path = entry?.path();
+            let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
+            if let Some(process) = processes.lines().next() {
+                return Ok((path, PathBuf::from(format!("/proc/{process}/ns/net"))));
+            }
+        }
+        anyhow::bail!("no process is in {}", dir.display())
+    }
+
+    fn namespace_of(&self, workload: &str) -> String {
+        match workload {
+            "watched" | "foreign" => format!("e2e-{workload}-{}", std::process::id()),
+            _ => self.fixture.namespace.clone(),
+        }
+    }
+
+    /// Grants the gateway the same permissions in `namespace` as in its own, except for the Lease.
+    fn let_gateway_watch(&self, namespace: &str) -> Result<()> {
+        let role = self.fixture.get("role", "slimfaas")?;
+        let rules: Vec<&Value> = role["rules"].as_array().context("rules")?.iter().collect();
+        let rules: Vec<_> = rules.into_iter().filter(|rule| rule["apiGroups"][0] != "coordination.k8s.io").collect();
+        let name = json!({"name": "slimfaas", "namespace": namespace});
+        let api = "rbac.authorization.k8s.io";
+        let account = json!({"kind": "ServiceAccount", "name": "slimfaas", "namespace": self.fixture.namespace});
+        let all = json!({"apiVersion": "v1", "kind": "List", "items": [
+            {"apiVersion": format!("{api}/v1"), "kind": "Role", "metadata": name, "rules": rules},
+            {"apiVersion": format!("{api}/v1"), "kind": "RoleBinding", "metadata": name, "subjects": [account],
+             "roleRef": {"apiGroup": api, "kind": "Role", "name": "slimfaas"}},
+        ]});
+        self.fixture.cluster.apply(namespace, &all.to_string())
+    }
+
+    /// Applies a Deployment with a pod on each node, and its Service.
+    pub(super) fn apply_workload(
+        &mut self,
+        name: &str,
+        annotations: &[(&str, &str)],
+        host_network: bool,
+    ) -> Result<()> {
+        let labels = json!({"app": name});
+        let port = if host_network { 10_080 } else { 8080 };
+        let probe = json!({"httpGet": {"path": "/health", "port": port}, "periodSeconds": 1});
+        // Forging needs raw sockets.
+        let added = if name == "foreign" { json!({"add": ["NET_RAW"]}) } else { json!({}) };
+        let container = json!({
+            "name": "main", "image": "slimfaas-example:dev", "imagePullPolicy": "Never",
+            "env": [{"name": "PORT", "value": port.to_string()}, {"name": "FUNCTION_NAME", "value": name}],
+            "ports": [{"containerPort": port}], "readinessProbe": probe, "securityContext": {"capabilities": added},
+        });
+        let spread = json!({
+            "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule",
+            "labelSelector": {"matchLabels": labels},
+        });
+        let annotations: serde_json::Map<_, _> =
+            annotations.iter().map(|(key, value)| ((*key).to_owned(), json!(value))).collect();
+        let pod = json!({
+            "metadata": {"labels": labels, "annotations": annotations},
+            "spec": {
+                "terminationGracePeriodSeconds": 1, "hostNetwork": host_network, "containers": [container],
+                "topologySpreadConstraints": [spread],
+            },
+        });
+        let service = json!({
+            "type": "NodePort", "selector": labels, "ports": [{"port": 80, "targetPort": port}],
+        });
+        let all = json!({"apiVersion": "v1", "kind": "List", "items": [
+            {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+             "spec": {"replicas": 2, "selector": {"matchLabels": labels}, "template": pod}},
+            {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": service},
+        ]});
+        self.fixture.cluster.apply(&self.namespace_of(name), &all.to_string())
+    }
+
+    fn list(&self, workload: &str, selector: &str) -> Result<Vec<PodInfo>> {
+        let namespace = self.namespace_of(workload);
+        Ok(self.fixture.cluster.list(&namespace, "pods", selector)?.iter().filter_map(PodInfo::of).collect())
+    }
+
+    /// Waits for the workload's ready pod on a node.
+    fn ready_pod(&self, workload: &str, selector: &str, node: usize) -> Result<PodInfo> {
+        wait(&format!("{workload} is ready on {}", self.nodes[node]), TIMEOUT, || {
+            let pods = self.list(workload, selector)?;
+            Ok(pods.into_iter().find(|pod| pod.ready && pod.node == self.nodes[node]))
+        })
+    }
+
+    pub(super) fn pod(&self, workload: &str, node: usize) -> Result<PodInfo> {
+        self.ready_pod(workload, &format!("app={workload}"), node)
+    }
+
+    pub(super) fn gateway_pod(&self, node: usize) -> Result<PodInfo> {
+        self.ready_pod("slimfaas", "app.kubernetes.io/name=slimfaas", node)
+    }
+
+    pub(super) fn agents(&self) -> Result<Vec<PodInfo>> {
+        self.list("slimfaas-agent", "app.kubernetes.io/component=agent")
+    }
+
+    pub(super) fn agent_of(&self, node: usize) -> Result<PodInfo> {
+        let agents = self.agents()?;
+        agents.into_iter().find(|agent| agent.node == self.nodes[node]).context("the node has no agent")
+    }
+
+    pub(super) fn wait_agents(&self) -> Result<()> {
+        let outcome = wait("an agent is ready on each node", TIMEOUT, || {
+            let agents = self.agents()?;
+            Ok((agents.len() == 2 && agents.iter().all(|agent| agent.ready)).then_some(()))
+        });
+        let selector = "--selector=app.kubernetes.io/component=agent";
+        outcome.with_context(|| {
+            let logs = self.fixture.kubectl(&["logs", selector, "--tail=20", "--prefix"]);
+            let described = self.fixture.kubectl(&["describe", "pods", selector]);
+            format!("{}\n{}", logs.unwrap_or_default(), described.unwrap_or_default())
+        })
+    }
+
+    /// Waits until the agents enforce the policy. They start once the connections of all gateways are tagged.
+    fn wait_guarded(&mut self) -> Result<()> {
+        for node in 0..2 {
+            let command = format!("get {} {PATH} -", self.pod("private", node)?.at(8080));
+            let by_gateway = format!("get {} /function/private{PATH} -", self.fixture.address);
+            for (kind, command, expected) in [
+                ("foreign", &command, "ignored"),
+                ("neighbour", &command, "200"),
+                ("neighbour", &by_gateway, "200"),
+                ("host-network", &by_gateway, "200"),
+            ] {
+                let caller = self.caller(kind, node);
+                wait(&format!("{kind}, {command}: {expected}"), TIMEOUT, || {
+                    Ok((caller.actor.send(command)? == expected).then_some(()))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn caller(&mut self, kind: &str, node: usize) -> &mut CallerActor {
+        let found = self.callers.iter_mut().find(|caller| caller.kind == kind && caller.node == node);
+        found.expect("there is one of every kind on every node")
+    }
+
+    pub(super) fn service(&self, name: &str) -> Result<ServiceAddresses> {
+        let service = self.fixture.get("service", name)?;
+        let ports = &service["spec"]["ports"][0];
+        let number = |value: &Value| value.as_u64().and_then(|port| u16::try_from(port).ok()).context("a port");
+        let inside = service["spec"]["clusterIP"].as_str().context("an address")?.parse()?;
+        let on = |node: u8| {
+            Ok::<_, anyhow::Error>(SocketAddr::from((Ipv4Addr::new(10, 245, 0, node), number(&ports["nodePort"])?)))
+        };
+        Ok(ServiceAddresses { inside: SocketAddr::new(inside, number(&ports["port"])?), outside: [on(1)?, on(2)?] })
+    }
+
+    /// Unauthorized callers on both nodes connect to the private pods of both; returns the callers.
+    pub(super) fn begin_connecting(&mut self, millis: u64) -> Result<Vec<(String, usize)>> {
+        let mut connecting = Vec::new();
+        for node in 0..2 {
+            let address = self.pod("private", node)?.at(8080);
+            for kind in ["foreign", "outside", "neighbour"] {
+                self.caller(kind, node).actor.begin(&format!("knock {address} {millis}"))?;
+                connecting.push((kind.to_owned(), node));
+            }
+        }
+        Ok(connecting)
+    }
+
+    /// Checks that only authorized callers were admitted.
+    pub(super) fn end_connecting(&mut self, connecting: Vec<(String, usize)>) -> Result<()> {
+        for (kind, node) in connecting {
+            let answer = self.caller(&kind, node).actor.read()?;
+            let (tried, answered) = answer.split_once(' ').with_context(|| answer.clone())?;
+            let (tried, answered): (u32, u32) = (tried.parse()?, answered.parse()?);
+            ensure!(tried > 100, "{kind} of node {node} made only {tried} attempts");
+            // On a busy machine, some attempts of an authorized caller may time out.
+            let fine = if kind == "neighbour" { answered > tried / 2 } else { answered == 0 };
+            ensure!(fine, "{kind} of node {node} connected {answered} times of {tried}");
+        }
+        Ok(())
+    }
+
+    /// Kills the agent process of a pod.
+    pub(super) fn kill(&self, pod: &PodInfo) -> Result<()> {
+        let dir = pod_cgroup(&self.cgroup, &pod.uid).context("the pod has no cgroup")?;
+        for entry in fs::read_dir(&dir)? {
+            let path = entry?.path().join("cgroup.procs");
+            for process in fs::read_to_string(path).unwrap_or_default().lines() {
+                let name = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+                if name.starts_with("slimfaas-agent") {
+                    let id = rustix::process::Pid::from_raw(process.parse()?).context("a process")?;
+                    return Ok(rustix::process::kill_process(id, rustix::process::Signal::KILL)?);
+                }
+            }
+        }
+        anyhow::bail!("no agent runs in {}", dir.display())
+    }
+
+    /// Sends a request from this machine, to which the status ports are open.
+    pub(super) fn ask(&self, address: SocketAddr, path: &str) -> Result<String> {
+        let mut connection = Connection::open_within(address, Duration::from_secs(5))?;
+        connection.send(format!("GET {path} HTTP/1.1\r\nhost: identity\r\nconnection: close\r\n\r\n"))?;
+        Ok(connection.answer()?.text())
+    }
+
+    pub(super) fn get_from_gateway(&self, path: &str) -> Result<String> {
+        self.ask(self.gateway_pod(0)?.at(5000), path)
+    }
+
+    /// Uninstalls the agents as documented: deletes them, then runs `detach` on each node with the same permissions.
+    pub(super) fn remove_agents(&self) -> Result<()> {
+        let agents = self.fixture.get("daemonset", "slimfaas-agent")?;
+        self.fixture.kubectl(&["delete", "daemonset", "slimfaas-agent", "--wait=true"])?;
+        wait("no agent runs", TIMEOUT, || Ok(self.agents()?.is_empty().then_some(())))?;
+        let labels = json!({"app": "detach"});
+        let mut pod = agents["spec"]["template"].clone();
+        pod["metadata"] = json!({"labels": labels});
+        let mut detach = pod["spec"]["containers"][0].clone();
+        detach["command"] = json!(["slimfaas-agent", "detach"]);
+        for key in ["ports", "readinessProbe", "livenessProbe"] {
+            detach.as_object_mut().context("a container")?.remove(key);
+        }
+        pod["spec"]["initContainers"] = json!([detach]);
+        pod["spec"]["containers"] =
+            json!([{"name": "main", "image": "slimfaas-example:dev", "imagePullPolicy": "Never"}]);
+        let set = json!({
+            "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "detach"},
+            "spec": {"selector": {"matchLabels": labels}, "template": pod},
+        });
+        self.fixture.apply(&set.to_string())?;
+        wait("the pins are removed from both nodes", TIMEOUT, || {
+            Ok((self.fixture.get("daemonset", "detach")?["status"]["numberReady"] == 2).then_some(()))
+        })
+    }
+}
+
+impl Drop for Topology {
+    fn drop(&mut self) {
+        self.callers.clear();
+        if std::thread::panicking() || self.fixture.get("daemonset", "slimfaas-agent").is_ok() {
+            // Later tests must not inherit this policy.
+            if let Err(error) = self.remove_agents() {
+                report::line(format_args!("agents' programs may be left on the nodes: {error:#}"));
+            }
+        }
+        let (watched, foreign) = (self.namespace_of("watched"), self.namespace_of("foreign"));
+        if let Err(error) = self.fixture.cluster.kubectl(&["delete", "namespace", &watched, &foreign, "--wait=false"]) {
+            report::line(format_args!("{error:#}"));
+        }
+    }
+}
+
+/// A network namespace on the nodes' network that stands for a host outside the cluster.
+struct ExternalHost;
+
+impl ExternalHost {
+    const NAME: &str = "sf-outside";
+    const VETH: &str = "sfoutside";
+
+    fn connect() -> Result<Self> {
+        let (name, veth) = (Self::NAME, Self::VETH);
+        ip(&format!("netns add {name}"))?;
+        let host = Self;
+        ip(&format!("link add {veth} type veth peer name eth0 netns {name}"))?;
+        ip(&format!("link set {veth} master {NODE_BRIDGE} up"))?;
+        ip(&format!("-n {name} address add {OUTSIDE} dev eth0"))?;
+        ip(&format!("-n {name} link set eth0 up"))?;
+        ip(&format!("-n {name} route add 10.244.2.0/24 via 10.245.0.2"))?;
+        ip(&format!("-n {name} route add default via 10.245.0.1"))?;
+        Ok(host)
+    }
+}
+
+impl Drop for ExternalHost {
+    fn drop(&mut self) {
+        // This also deletes the veth pair.
+        let _left_behind = ip(&format!("netns delete {}", Self::NAME));
+    }
+}
+
+fn ip(arguments: &str) -> Result<()> {
+    let output = Command::new("ip").args(arguments.split(' ')).output().context("cannot run ip")?;
+    ensure!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}

@@ -16,7 +16,8 @@ FROM rust:1.95-slim-bookworm AS build-kafka
 RUN apt-get update && apt-get install --yes --no-install-recommends g++ libssl-dev make pkg-config
 WORKDIR /source
 COPY . .
-RUN cargo build --profile dist --locked --package slimfaas-gateway --features kafka --bin slimfaas-kafka \
+ENV RUSTFLAGS=""
+RUN cargo build --profile dist --locked --package slimfaas-kafka \
     && strip --strip-debug target/dist/slimfaas-kafka
 
 # The eBPF programs need a compiler of their own, which Debian has.
@@ -27,7 +28,7 @@ WORKDIR /source
 COPY . .
 RUN SLIMFAAS_TOOLS=/tools cargo xtask build-ebpf --no-verify
 
-# Capabilities that a pod grants reach another user than root only as ambient ones, which Kubernetes cannot grant.
+# Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
 FROM gcr.io/distroless/cc-debian12 AS slimfaas-agent
 COPY --from=build /source/target/dist/slimfaas-agent /usr/bin/slimfaas-agent
 COPY --from=programs /source/target/kernel-programs/slimfaas-programs.o /usr/bin/slimfaas-programs.o
@@ -47,7 +48,7 @@ LABEL org.opencontainers.image.title="SlimFaas example function" org.opencontain
 EXPOSE 8080
 ENTRYPOINT ["/usr/bin/slimfaas", "example-function"]
 
-# The last one is what a build without --target makes.
+# The last stage is the default target.
 FROM gcr.io/distroless/cc-debian12:nonroot AS slimfaas
 COPY --from=build /source/target/dist/slimfaas /usr/bin/slimfaas
 LABEL org.opencontainers.image.title="SlimFaas" org.opencontainers.image.licenses="MIT"

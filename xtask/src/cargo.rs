@@ -1,25 +1,15 @@
-//! Cargo, and the binaries that it builds of this repository.
+//! Cargo commands, and the directories that they use.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use crate::dist;
 use crate::packages::{path_variable, run};
 use crate::terminal::coloured;
 
 /// Names a gateway binary to use instead of building one. Black-box suites read it too.
 pub const BINARY: &str = "SLIMFAAS_BIN";
-
-/// The profile of the gateway's binaries.
-#[derive(Clone, Copy)]
-pub enum Build {
-    /// Optimized, in a fifth of the build time of `Dist`: for tests.
-    Release,
-    /// As images contain it and benchmarks measure it: [`dist`].
-    Dist,
-}
 
 /// The root of the repository that this tool was built from.
 pub fn repository() -> PathBuf {
@@ -30,10 +20,17 @@ pub fn target_dir() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository().join("target"), |dir| repository().join(dir))
 }
 
-/// The cargo that runs this tool, in the repository's root.
+/// Returns a command for the Cargo that runs this tool.
 pub fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(arguments).current_dir(repository()).stdin(Stdio::null());
+    let mut command = in_repository(&path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(arguments);
+    command
+}
+
+/// Returns a command for Cargo or one of its plugins, to run in the repository's root.
+pub fn in_repository(binary: &Path) -> Command {
+    let mut command = Command::new(binary);
+    command.current_dir(repository()).stdin(Stdio::null());
     // `cargo run` describes its package to this tool. ring's build script would take that for a change, and most of the
     // gateway's dependencies would be built again.
     for (name, _) in std::env::vars_os() {
@@ -47,44 +44,14 @@ pub fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
-/// The gateway that [`BINARY`] names, or one built now.
-pub fn gateway_binary(build: Build) -> Result<PathBuf> {
-    let Some(named) = path_variable(BINARY) else { return build_binary("slimfaas", build, &[]) };
-    ensure!(named.is_file(), "{BINARY} is not a file: {}", named.display());
-    Ok(std::path::absolute(named)?)
-}
-
-/// The gateway that [`BINARY`] names, or an optimized one that is built now together with the agent and the Kafka connector,
-/// which are beside it then. One after the other, they would take twice as long.
-pub fn all_binaries() -> Result<PathBuf> {
-    if path_variable(BINARY).is_none() {
-        run(&mut cargo(&["build", "--release", "--package", "slimfaas-gateway", "--features", "kafka", "--bins"]))?;
-        return Ok(target_dir().join("release/slimfaas"));
+/// Builds `binaries` with a Cargo profile and additional compiler `flags`; returns the path of the first.
+pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> Result<PathBuf> {
+    let mut build = cargo(&["build", "--profile", profile]);
+    for binary in binaries {
+        build.args(["--package", if *binary == "slimfaas" { "slimfaas-gateway" } else { binary }]);
     }
-    gateway_binary(Build::Release)
-}
-
-/// The agent beside the gateway that [`BINARY`] names, or one built now.
-pub fn agent_binary(build: Build) -> Result<PathBuf> {
-    binary_beside("slimfaas-agent", build, &[])
-}
-
-/// The Kafka connector beside the gateway that [`BINARY`] names, or one built now.
-pub fn connector_binary(build: Build) -> Result<PathBuf> {
-    binary_beside("slimfaas-kafka", build, &["--features", "kafka"])
-}
-
-fn binary_beside(name: &str, build: Build, features: &[&str]) -> Result<PathBuf> {
-    let named = path_variable(BINARY).map(|gateway| gateway.with_file_name(name)).filter(|path| path.is_file());
-    named.map_or_else(|| build_binary(name, build, features), |path| Ok(std::path::absolute(path)?))
-}
-
-fn build_binary(name: &str, build: Build, features: &[&str]) -> Result<PathBuf> {
-    match build {
-        Build::Release => {
-            run(cargo(&["build", "--release", "--package", "slimfaas-gateway", "--bin", name]).args(features))?;
-            Ok(target_dir().join("release").join(name))
-        }
-        Build::Dist => dist::build(name, features),
-    }
+    // The variable replaces the flags of `.cargo/config.toml`, which only tests need.
+    let inherited = std::env::var_os("RUSTFLAGS").unwrap_or_default();
+    run(build.env("RUSTFLAGS", format!("{} {flags}", inherited.display())))?;
+    Ok(target_dir().join(profile).join(binaries[0]))
 }

@@ -1,26 +1,22 @@
-//! `cargo xtask ci`: installs what a fresh machine lacks, then runs every test with skipping disabled.
+//! `cargo xtask ci`: installs the missing tools, then runs `cargo xtask test --all` with skipping disabled.
 
 use std::process::Command;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
-use xtask::cargo::cargo;
-use xtask::packages::run as run_command;
-use xtask::terminal::progress;
+use xtask::terminal::line;
 use xtask::{ebpf, tools};
 
 use crate::test;
 
-/// The release whose configuration format `deny.toml` is written in.
-const CARGO_DENY: &str = "0.20.2";
-
 /// Returns whether everything passed.
 pub(crate) fn run() -> Result<bool> {
-    tools::install_all()?;
-    install_cargo_deny()?;
-    ebpf::install_toolchain()?;
-    // A process of its own, because the suites read these settings from the environment.
+    let start = Instant::now();
+    install_tools()?;
+    line(&format!("installed the tools in {} s", start.elapsed().as_secs()));
+    // A child process, because the suites read these settings from the environment.
     let mut command = Command::new(std::env::current_exe()?);
-    for (name, value) in [(test::REQUIRE, "all"), (test::STORM_SECONDS, "20")] {
+    for (name, value) in [(test::REQUIRE, "all"), ("SLIMFAAS_STORM_SECONDS", "20")] {
         if std::env::var_os(name).is_none() {
             command.env(name, value);
         }
@@ -28,11 +24,8 @@ pub(crate) fn run() -> Result<bool> {
     Ok(command.args(["test", "--all"]).status().context("cannot run the tests")?.success())
 }
 
-fn install_cargo_deny() -> Result<()> {
-    let version = cargo(&["deny", "--version"]).output().context("cannot run cargo")?;
-    if String::from_utf8_lossy(&version.stdout).trim() == format!("cargo-deny {CARGO_DENY}") {
-        return Ok(());
-    }
-    progress(&format!("installing cargo-deny {CARGO_DENY}; takes some minutes"));
-    run_command(&mut cargo(&["install", "--locked", "--quiet", "--version", CARGO_DENY, "cargo-deny"]))
+/// Installs everything that `cargo xtask test --all` needs.
+pub(crate) fn install_tools() -> Result<()> {
+    tools::install_all()?;
+    ebpf::install_toolchain()
 }

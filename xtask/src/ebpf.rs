@@ -1,4 +1,4 @@
-//! `cargo xtask build-ebpf`: the object of eBPF programs that the node agent loads.
+//! `cargo xtask build-ebpf`: builds the eBPF object file that the node agent loads.
 
 mod kernels;
 mod toolchain;
@@ -18,9 +18,9 @@ use crate::tools;
 
 /// The object's name, in the target directory and beside the agent in its image.
 pub const OBJECT: &str = "slimfaas-programs.o";
-/// Names the object for tests and benchmarks.
+/// Environment variable that passes the object's path to tests and benchmarks.
 pub const OBJECT_VARIABLE: &str = "SLIMFAAS_PROGRAMS";
-/// Names the object of [`EbpfVariant::Logging`].
+/// Environment variable that passes the path of the [`EbpfVariant::Logging`] object.
 pub const LOGGING_OBJECT_VARIABLE: &str = "SLIMFAAS_LOGGING_PROGRAMS";
 const TARGET: &str = "bpfel-unknown-none";
 
@@ -36,7 +36,7 @@ pub struct EbpfOptions {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum EbpfVariant {
-    /// As shipped.
+    /// The release variant, which logs nothing.
     Silent,
     /// Logs each dropped connection.
     Logging,
@@ -52,8 +52,7 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
         line("not root: skipped the verification by this machine's kernel");
         return Ok(());
     }
-    let verify =
-        ["run", "--quiet", "--package", "slimfaas-gateway", "--bin", "slimfaas-agent", "--", "verify", "--freezing"];
+    let verify = ["run", "--quiet", "--bin", "slimfaas-agent", "--", "verify", "--freezing"];
     run(cargo(&verify).arg(&object)).context("this machine's kernel rejects the programs")
 }
 
@@ -65,7 +64,7 @@ pub fn install_toolchain() -> Result<()> {
     }
     packages::install("eBPF programs", || {
         let compiler = if Toolchain::find().is_err() { toolchain::DEBIAN_PACKAGES } else { &[] };
-        [compiler, &packages::missing(kernels::PROGRAMS)].concat()
+        [compiler, &packages::missing(kernels::BINARIES)].concat()
     })?;
     kernels::install()
 }
@@ -92,11 +91,11 @@ pub fn build(variant: EbpfVariant) -> Result<PathBuf> {
     Ok(object)
 }
 
-/// Removes debug information, which is ten times the rest. The kernel's own type information (BTF) is kept.
+/// Strips debug information, which is ten times the size of the rest. BTF is kept.
 fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     let partial = object.with_extension("partial");
     match toolchain.strip() {
-        Some(program) => run(Command::new(program).args(["--strip-debug", "-o"]).arg(&partial).arg(built))?,
+        Some(binary) => run(Command::new(binary).args(["--strip-debug", "-o"]).arg(&partial).arg(built))?,
         None => {
             progress("llvm-strip not found: the object keeps its debug information");
             fs::copy(built, &partial)?;
@@ -113,7 +112,7 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
     if linker.is_file() {
         return Ok(linker);
     }
-    progress(&format!("installing bpf-linker {VERSION} for LLVM {llvm}; takes some minutes"));
+    progress(&format!("installing bpf-linker {VERSION} for LLVM {llvm}; takes a few minutes"));
     let build = root.join("build");
     let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION, "--no-default-features"]);
     command.args(["--features", &format!("llvm-{llvm}"), "--root"]).arg(&root);

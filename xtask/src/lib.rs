@@ -1,5 +1,6 @@
-//! What the development tools share: `cargo xtask` itself, `tests/cluster` and `tests/bench`.
+//! Code shared by the development tools: `cargo xtask` itself, `tests/cluster` and `tests/bench`.
 
+pub mod binaries;
 pub mod cargo;
 pub mod dist;
 pub mod ebpf;

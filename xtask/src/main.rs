@@ -1,9 +1,8 @@
-//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `bench` and `sim` are programs of their
-//! own, which cargo builds when they are first run.
+//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `bench` and `sim` are separate
+//! binaries, which cargo builds when they are first run.
 #![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
 
 mod ci;
-mod steps;
 mod test;
 mod tidy;
 
@@ -13,8 +12,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use xtask::cargo::{cargo, repository};
-use xtask::{dist, ebpf, terminal, tools};
+use xtask::cargo::cargo;
+use xtask::{dist, ebpf, terminal};
 
 #[derive(Parser)]
 #[command(
@@ -32,41 +31,41 @@ struct XtaskArguments {
 enum XtaskCommand {
     /// Run the checks, the unit tests, a short simulation and the tests of a gateway on loopback
     Test(test::TestOptions),
-    /// Check import directions, file layout and the map in ARCHITECTURE.md
+    /// Check pure modules, file layout and the map in ARCHITECTURE.md
     Tidy,
     /// Install missing tools, then run `test --all` with skipping disabled
     Ci,
     /// Simulate clusters with fault injection, one for each seed
     #[command(disable_help_flag = true)]
-    Sim(ProgramArguments),
+    Sim(ForwardedArguments),
     /// Benchmark the gateway beside nginx, HAProxy, NATS and Redis
     #[command(disable_help_flag = true)]
-    Bench(ProgramArguments),
-    /// Install the conformance suites and checkers that black-box tests run
+    Bench(ForwardedArguments),
+    /// Install the tools that `test --all` needs; Debian packages only as root
     Tools,
-    /// Build the gateway and the node agent as images contain them, optimized for the calls of the benchmarks
+    /// Build the gateway and the node agent for release, with profile-guided optimization
     Dist(dist::DistOptions),
     /// Build the eBPF programs of the node agent and verify them with this machine's kernel
     BuildEbpf(ebpf::EbpfOptions),
     /// Run a Kubernetes cluster on this machine, without Docker; needs root
     #[command(disable_help_flag = true)]
-    Cluster(ProgramArguments),
+    Cluster(ForwardedArguments),
     /// Build the container images without Docker
     #[command(disable_help_flag = true)]
-    Image(ProgramArguments),
+    Image(ForwardedArguments),
 }
 
-/// Arguments of another program; `--help` lists them.
+/// Arguments of another binary; `--help` lists them.
 #[derive(Args)]
-struct ProgramArguments {
+struct ForwardedArguments {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
-impl ProgramArguments {
+impl ForwardedArguments {
     /// Replaces this process, so that signals and exit codes need no forwarding. Returns only on failure.
-    fn run(&self, mut program: std::process::Command) -> Result<bool> {
-        Err(program.args(&self.arguments).exec()).context("cannot run cargo")
+    fn run(&self, mut command: std::process::Command) -> Result<bool> {
+        Err(command.args(&self.arguments).exec()).context("cannot run cargo")
     }
 }
 
@@ -74,14 +73,14 @@ fn main() -> ExitCode {
     terminal::exit_code(run(XtaskArguments::parse().command))
 }
 
-/// `Ok(false)`: the command ran and reported a failure.
+/// Runs a command. Returns `Ok(false)` if it ran and reported a failure.
 fn run(command: XtaskCommand) -> Result<bool> {
     let package = |name| cargo(&["run", "--quiet", "--package", name, "--"]);
     match command {
         XtaskCommand::Test(options) => test::run(&options),
-        XtaskCommand::Tidy => test::tidy(),
+        XtaskCommand::Tidy => tidy::run().map(|()| true),
         XtaskCommand::Ci => ci::run(),
-        XtaskCommand::Tools => tools::install_all().map(|()| true),
+        XtaskCommand::Tools => ci::install_tools().map(|()| true),
         XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
         XtaskCommand::Sim(arguments) => arguments.run(test::simulation()),

@@ -1,4 +1,4 @@
-//! Programs that the tools need: found on the path, installed from Debian packages, or built from pinned Go modules.
+//! Binaries that the tools need: found on the path, installed from Debian packages, or built from pinned Go modules.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,18 +7,19 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::terminal::progress;
 
-/// Directories of administration programs, which are not on every user's path.
+/// System binary directories, which are not on every user's `PATH`.
 const SYSTEM_DIRS: &[&str] = &["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
+/// Finds a binary on `PATH` or in the system directories.
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.iter().map(PathBuf::from));
-    dirs.map(|dir| dir.join(name)).find(|program| program.is_file())
+    dirs.map(|dir| dir.join(name)).find(|binary| binary.is_file())
 }
 
-/// The packages of those programs that are not installed. `programs`: each with its Debian package.
-pub fn missing(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
-    let missing = programs.iter().filter(|(program, _)| find(program).is_none());
+/// Returns the Debian packages of the missing binaries, given pairs of binary and package.
+pub fn missing(binaries: &[(&str, &'static str)]) -> Vec<&'static str> {
+    let missing = binaries.iter().filter(|(binary, _)| find(binary).is_none());
     missing.map(|(_, package)| *package).collect()
 }
 
@@ -40,7 +41,7 @@ pub fn install(purpose: &str, missing: impl Fn() -> Vec<&'static str>) -> Result
         install()?;
     }
     let missing = missing();
-    ensure!(missing.is_empty(), "packages are installed, but their programs were not found: {}", missing.join(", "));
+    ensure!(missing.is_empty(), "packages are installed, but their binaries were not found: {}", missing.join(", "));
     Ok(())
 }
 
@@ -50,50 +51,48 @@ fn run_apt(apt: &Path, arguments: &[&str]) -> Result<()> {
     run(&mut command)
 }
 
-/// Builds the program `package` of the Go module in `module`, whose `go.sum` pins all dependencies. `toolchain` names
-/// another version of Go than the installed one.
+/// Builds `package` of the Go module in `module`, whose `go.sum` pins all dependencies. `toolchain` overrides the
+/// installed Go version.
 pub fn build_go(
     module: &Path,
     package: &str,
     linker_flags: &str,
-    program: &Path,
+    binary: &Path,
     toolchain: Option<&str>,
 ) -> Result<()> {
     ensure!(find("go").is_some(), "go is not installed: get version 1.26 or newer from go.dev/dl");
-    let partial = program.with_extension("partial");
+    let partial = binary.with_extension("partial");
     let mut go = Command::new("go");
     go.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-ldflags", linker_flags]);
-    // Builds Prometheus without the SDKs of cloud providers. Other modules do not know this tag.
-    go.args(["-tags", "remove_all_sd", "-o"]);
-    go.arg(&partial).arg(package).current_dir(module).env("CGO_ENABLED", "0");
+    go.arg("-o").arg(&partial).arg(package).current_dir(module).env("CGO_ENABLED", "0");
     go.envs(toolchain.map(|version| ("GOTOOLCHAIN", version)));
     run(&mut go)?;
-    std::fs::rename(&partial, program).with_context(|| format!("cannot write {}", program.display()))
+    std::fs::rename(&partial, binary).with_context(|| format!("cannot write {}", binary.display()))
 }
 
-/// Runs a command without input; fails if it does.
+/// Runs a command without input, and fails on a non-zero exit status.
 pub fn run(command: &mut Command) -> Result<()> {
-    let program = command.get_program().display().to_string();
-    let status = command.stdin(Stdio::null()).status().with_context(|| format!("cannot run {program}"))?;
+    let binary = command.get_program().display().to_string();
+    let status = command.stdin(Stdio::null()).status().with_context(|| format!("cannot run {binary}"))?;
     ensure!(status.success(), "{command:?} failed: {status}");
     Ok(())
 }
 
 /// Runs a command without input and returns its standard output; an error contains its standard error.
 pub fn output(command: &mut Command) -> Result<String> {
-    let program = command.get_program().display().to_string();
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
+    let binary = command.get_program().display().to_string();
+    let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {binary}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?} failed: {}", errors.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The value of an environment variable that names a path; `None` if it is unset or empty.
+/// Reads a path from an environment variable. Returns `None` if it is unset or empty.
 pub fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// A directory for built programs outside `target/`: the one that `variable` names, or `name` in the user's cache.
+/// Creates and returns a cache directory outside `target/`: the value of `variable`, or `name` in the user's cache.
 pub fn cache_dir(variable: &str, name: &str) -> Result<PathBuf> {
     let cache = || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     let dir = path_variable(variable).or_else(|| Some(cache()?.join(name)));

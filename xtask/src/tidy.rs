@@ -1,23 +1,24 @@
-//! The rules that the compiler and clippy cannot hold: the direction of imports, the shape of files, and that the
-//! documents and the tree agree. It reads text only, so it runs in milliseconds and also as an ordinary test.
+//! `cargo xtask tidy`: rules that the compiler and clippy cannot enforce. It reads only text, so it needs no build.
 
-mod imports;
 mod layout;
+mod purity;
 mod source;
 mod style;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use xtask::cargo::repository;
 
 /// One broken rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
-    /// Below the repository's root.
+    /// Path relative to the repository's root.
     file: String,
-    /// Counted from 1; `None` for the file as a whole.
+    /// Line number, counted from 1; `None` for the file as a whole.
     line: Option<usize>,
     message: String,
 }
@@ -41,29 +42,30 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Every broken rule of the tree below `root`, ordered by file.
-pub(crate) fn check(root: &Path) -> Result<Vec<Finding>> {
-    let files = tracked_files(root)?;
-    let mut findings = Vec::new();
-    for file in &files {
-        let bytes = std::fs::read(root.join(file)).with_context(|| format!("cannot read {file}"))?;
-        // Images and archives have no lines.
-        let Ok(text) = std::str::from_utf8(&bytes) else { continue };
-        style::check(file, text, &mut findings);
-        imports::check(file, text, &mut findings);
-        if layout::is_map(file) {
-            layout::check_map(file, text, &files, &mut findings);
-        }
+/// Checks the repository. The error lists all findings, ordered by file.
+pub(crate) fn run() -> Result<()> {
+    let root = repository();
+    let names = tracked_files(&root)?;
+    let mut files = BTreeMap::new();
+    for name in &names {
+        let bytes = std::fs::read(root.join(name)).with_context(|| format!("cannot read {name}"))?;
+        // Images, archives and fuzz inputs are not checked.
+        let text = String::from_utf8(bytes).ok().filter(|_| !name.starts_with("tests/fuzz/corpus/"));
+        files.insert(name.as_str(), text.unwrap_or_default());
     }
-    imports::check_rows(&files, &mut findings);
-    style::check_rows(&files, &mut findings);
-    layout::check_documents(&files, &mut findings);
+    let mut findings = Vec::new();
+    files.iter().for_each(|(file, text)| style::check(file, text, &mut findings));
+    style::check_unsafe_list(&names, &mut findings);
+    layout::check(&files, &mut findings);
+    purity::check(&files, &mut findings);
     findings.sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));
-    Ok(findings)
+    let report: Vec<String> = findings.iter().map(Finding::to_string).collect();
+    ensure!(report.is_empty(), "{} finding(s):\n{}", report.len(), report.join("\n"));
+    Ok(())
 }
 
-/// Files that git knows or would add, below the root; without those already deleted.
-fn tracked_files(root: &Path) -> Result<Vec<String>> {
+/// Returns the existing files that git tracks or would add, relative to `root`.
+pub(crate) fn tracked_files(root: &Path) -> Result<Vec<String>> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         .current_dir(root)
@@ -81,8 +83,6 @@ mod tests {
 
     #[test]
     fn this_tree_is_tidy() {
-        let findings = check(&crate::repository()).expect("the tree can be read");
-        let report: Vec<String> = findings.iter().map(Finding::to_string).collect();
-        assert!(findings.is_empty(), "{} finding(s):\n{}", report.len(), report.join("\n"));
+        run().unwrap();
     }
 }

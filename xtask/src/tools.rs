@@ -1,6 +1,8 @@
 //! `cargo xtask tools`: the conformance suites, checkers and servers that black-box suites run, at pinned versions in a
 //! cache outside `target/`. `slimfaas_tests::tools` finds them there.
 
+mod prebuilt;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,27 +13,25 @@ use crate::cargo::repository;
 use crate::packages::{self, build_go, run};
 use crate::terminal::{line, progress};
 
-/// Overrides the directory of the tools.
+/// Environment variable that overrides the tools directory.
 pub const DIR: &str = "SLIMFAAS_TOOLS";
 
-/// Programs built from Go modules: name, directory below `xtask/tools`, package.
+/// Binaries built from Go modules: name, directory below `xtask/tools`, package.
 const GO_TOOLS: &[(&str, &str, &str)] = &[
     // Linearizability checker of the crash suite.
     ("historycheck", "porcupine", "."),
     // Server behind the gateway in the hostile suite.
     ("fileserver", "fileserver", "."),
-    // Collector of telemetry, for the loopback suite.
+    // OpenTelemetry Collector, for the loopback suite.
     ("otelcol", "collector", "."),
-    // Prometheus' engine, for the comparison with the evaluator of scaling triggers.
+    // The PromQL engine of Prometheus, as a reference for the evaluator of scaling triggers.
     ("promqlcheck", "promql", "."),
     // Needs a module: `go install` rejects it because its release predates Go modules.
     ("h2spec", "h2spec", "github.com/summerwind/h2spec/cmd/h2spec"),
-    // Tests the alerts, for the manifests suite.
-    ("promtool", "promtool", "github.com/prometheus/prometheus/cmd/promtool"),
 ];
 
-/// Programs that the crash, hostile, dashboard and kafka suites run, each with its Debian package.
-const PROGRAMS: &[(&str, &str)] = &[
+/// Binaries that the crash, hostile, dashboard and kafka suites run, each with its Debian package.
+const BINARIES: &[(&str, &str)] = &[
     ("chromium", "chromium"),
     ("ip", "iproute2"),
     ("java", "default-jre-headless"),
@@ -42,24 +42,31 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("nginx", "nginx"),
     ("node", "nodejs"),
     ("npm", "npm"),
+    ("promtool", "prometheus"),
     ("python3", "python3"),
+    ("valgrind", "valgrind"),
 ];
-/// Of `libssl-dev`, to build the Kafka connector.
+/// A header of `libssl-dev`, which the Kafka connector is built against.
 const OPENSSL_HEADER: &str = "/usr/include/openssl/ssl.h";
 /// Directories of libfaketime, by architecture.
 const FAKETIME_DIRS: &[&str] = &["/usr/lib/x86_64-linux-gnu/faketime", "/usr/lib/aarch64-linux-gnu/faketime"];
 
-/// Programs are in `bin` below it.
+/// Returns the directory of the tools. Their binaries are in its `bin`.
 pub fn dir() -> Result<PathBuf> {
     packages::cache_dir(DIR, "slimfaas-tools")
 }
 
-/// Installs what is missing or outdated.
+/// Returns the path of a prebuilt tool such as `kubectl`, and installs it first if necessary.
+pub fn prebuilt(name: &str) -> Result<PathBuf> {
+    prebuilt::install(&dir()?, name)
+}
+
+/// Installs all tools that are missing or outdated.
 pub fn install_all() -> Result<()> {
     // Only root can install packages. Without them, the tests that need them report what is missing.
     if rustix::process::geteuid().is_root() {
         packages::install("the crash, hostile, dashboard and kafka suites", || {
-            let mut missing = packages::missing(PROGRAMS);
+            let mut missing = packages::missing(BINARIES);
             if !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
                 missing.push("libfaketime");
             }
@@ -68,6 +75,9 @@ pub fn install_all() -> Result<()> {
             }
             missing
         })?;
+    }
+    for (name, ..) in prebuilt::TOOLS {
+        line(&format!("{name}: {}", prebuilt(name)?.display()));
     }
     let sources = repository().join("xtask/tools");
     for (name, module, package) in GO_TOOLS {
@@ -78,7 +88,7 @@ pub fn install_all() -> Result<()> {
     install("wstest", &sources.join("autobahn"), build_autobahn).map(drop)
 }
 
-/// Installs axe-core, which finds barriers for people with disabilities on a page, as the one file `script`.
+/// Installs the accessibility checker axe-core as the single file `script`.
 fn install_axe(script: &Path) -> Result<()> {
     let sources = repository().join("xtask/tools/axe");
     let dir = dir()?.join("axe.build");
@@ -91,8 +101,8 @@ fn install_axe(script: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs Kafka's broker and tools as `program`, which runs one of their Java classes.
-fn install_kafka(program: &Path) -> Result<()> {
+/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes.
+fn install_kafka(binary: &Path) -> Result<()> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
     let jars = dir()?.join("kafka.jars");
     if jars.is_dir() {
@@ -102,37 +112,37 @@ fn install_kafka(program: &Path) -> Result<()> {
     maven.args(["--quiet", "--batch-mode", COPY]).arg(format!("-DoutputDirectory={}", jars.display()));
     run(maven.arg("--file").arg(repository().join("xtask/tools/kafka/pom.xml")))?;
     let script = format!("#!/bin/sh\nexec java $KAFKA_OPTS -cp '{}/*' \"$@\"\n", jars.display());
-    fs::write(program, script)?;
-    fs::set_permissions(program, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    fs::write(binary, script)?;
+    fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     Ok(())
 }
 
 /// Installs `package` of the Go module in `module` as `name`, if it is missing or outdated.
 pub fn install_go(name: &str, module: &Path, package: &str) -> Result<PathBuf> {
-    install(name, module, |program| build_go(module, package, "", program, None))
+    install(name, module, |binary| build_go(module, package, "", binary, None))
 }
 
 /// Runs `build` unless it has already succeeded with the current `sources`.
 fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let dir = dir()?;
-    let program = dir.join("bin").join(name);
+    let binary = dir.join("bin").join(name);
     let stamp = dir.join(format!("{name}.recipe"));
     let mut files: Vec<PathBuf> = fs::read_dir(sources)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     files.sort();
     let recipe: String = files.iter().map(fs::read_to_string).collect::<Result<_, _>>()?;
-    if !fs::read_to_string(&stamp).is_ok_and(|done| done == recipe) || !program.is_file() {
+    if !fs::read_to_string(&stamp).is_ok_and(|done| done == recipe) || !binary.is_file() {
         progress(&format!("installing {name}"));
         fs::create_dir_all(dir.join("bin"))?;
-        build(&program).with_context(|| format!("cannot install {name}"))?;
+        build(&binary).with_context(|| format!("cannot install {name}"))?;
         // Written last, so that an interrupted installation is repeated.
         fs::write(&stamp, recipe)?;
     }
-    line(&format!("{name}: {}", program.display()));
-    Ok(program)
+    line(&format!("{name}: {}", binary.display()));
+    Ok(binary)
 }
 
-/// Installs Autobahn's test suite, which needs Python 2, as `program`, and its echo server `wsecho` beside it.
-fn build_autobahn(program: &Path) -> Result<()> {
+/// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho` beside it.
+fn build_autobahn(binary: &Path) -> Result<()> {
     let python = python2()?;
     let sources = repository().join("xtask/tools/autobahn");
     let packages = dir()?.join("wstest.build/packages");
@@ -145,7 +155,7 @@ fn build_autobahn(program: &Path) -> Result<()> {
     // Silences the end-of-support warnings of Python 2.
     pip.env("PYTHONWARNINGS", "ignore").env("PIP_NO_PYTHON_VERSION_WARNING", "1");
     run(&mut pip)?;
-    let echo = program.with_file_name("wsecho.py");
+    let echo = binary.with_file_name("wsecho.py");
     fs::copy(sources.join("wsecho.py"), &echo)?;
     let client = "from autobahntestsuite.wstest import run; run()";
     let server = format!("execfile(\"{}\")", echo.display());
@@ -156,14 +166,14 @@ fn build_autobahn(program: &Path) -> Result<()> {
             python.display(),
             packages.display(),
         );
-        let executable = program.with_file_name(name);
+        let executable = binary.with_file_name(name);
         fs::write(&executable, script)?;
         fs::set_permissions(&executable, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     }
-    run(Command::new(program).arg("--help").stdout(Stdio::null()))
+    run(Command::new(binary).arg("--help").stdout(Stdio::null()))
 }
 
-/// A Python 2.7 with pip, on the path or in pyenv.
+/// Finds Python 2.7 with pip, on `PATH` or in pyenv.
 fn python2() -> Result<PathBuf> {
     let mut candidates = vec![PathBuf::from("python2.7"), PathBuf::from("python2")];
     let pyenv = packages::path_variable("PYENV_ROOT").or_else(|| Some(packages::path_variable("HOME")?.join(".pyenv")));

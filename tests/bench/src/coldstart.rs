@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use xtask::cargo::{Build, gateway_binary};
+use xtask::binaries::{Build, gateway_binary};
 use xtask::interrupts;
 use xtask::terminal::progress;
 
 use crate::measure::{print_table, quantile};
-use crate::program::{Program, TIMEOUT, free_port, loopback, request};
+use crate::process::{BenchProcess, TIMEOUT, free_port, loopback, request};
 
-/// Between attempts to connect. A busy loop would take a core from the function.
+/// Interval between connection attempts. A busy loop would take a core from the function.
 const POLL: Duration = Duration::from_micros(50);
 
 #[derive(Args)]
@@ -42,7 +42,7 @@ pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let port = free_port()?;
     let mut gateway = start_gateway(scratch.path(), port, &words, &binary)?;
-    // Reads the program from the disk.
+    // Loads the binary into the page cache.
     start_directly(&words)?;
     let (mut calls, mut starts) = (Vec::new(), Vec::new());
     for number in 1..=options.calls {
@@ -92,7 +92,7 @@ fn start_directly(words: &[String]) -> Result<f64> {
     Ok(took.as_secs_f64() * 1e3)
 }
 
-fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Result<Program> {
+fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Result<BenchProcess> {
     let manifest = json!({
         "schemaVersion": 1,
         "name": "coldstart",
@@ -110,9 +110,9 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
     });
     let file = dir.join("slimfaas.local.yaml");
     std::fs::write(&file, manifest.to_string())?;
-    let mut command = Program::command(binary);
+    let mut command = BenchProcess::command(binary);
     command.args(["local", "up", "-f"]).arg(&file).current_dir(dir);
-    let mut gateway = Program::start("gateway", dir, &mut command)?;
+    let mut gateway = BenchProcess::start("gateway", dir, &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", "/health", "")?.status == 200))?;
     Ok(gateway)
 }

@@ -7,24 +7,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::Args;
 use serde_json::json;
-use xtask::cargo::{Build, gateway_binary};
+use xtask::binaries::{Build, gateway_binary};
 use xtask::interrupts;
 use xtask::terminal::{line, progress};
 
 use crate::gateways::{BenchGateways, function, metric};
 use crate::load::{BenchLoad, Protocol};
 use crate::measure::{Sample, disk_syncs, measure, memory, print_table, quantile, write_json};
-use crate::program::{loopback, start_function};
+use crate::process::{loopback, start_function};
 
 const NAME: &str = "deep";
 const BODY_BYTES: usize = 1024;
 /// Calls of one measurement.
 const STEP: u64 = 50_000;
-/// For one step to be stored or delivered.
+/// Timeout for storing or delivering the requests of one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between readings while the queue drains.
+/// Sampling interval while the queue drains.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Before memory is read: allocators release it with a delay.
+/// Delay before memory is read, since allocators release it lazily.
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// Seconds since the function was resumed, and calls delivered until then.
@@ -35,10 +35,10 @@ pub(crate) struct DepthOptions {
     /// Gateway nodes
     #[arg(long, default_value_t = 1)]
     nodes: usize,
-    /// Calls to store; a multiple of 50000
+    /// Requests to enqueue; a multiple of 50000
     #[arg(long, default_value_t = 1_000_000)]
     elements: u64,
-    /// Callers at once
+    /// Concurrent callers
     #[arg(long, default_value_t = 64)]
     callers: usize,
     /// Calls that the function handles at once
@@ -75,7 +75,7 @@ pub(crate) fn run(options: &DepthOptions) -> Result<()> {
     };
     let mut samples = Vec::new();
     for step in 1..=elements / STEP {
-        let sample = measure(&load, &gateways.programs)?;
+        let sample = measure(&load, &gateways.processes)?;
         progress(&format!("{:>8} stored: {:>6.0}/s", step * STEP, sample.requests_per_second));
         samples.push(sample);
     }
@@ -108,7 +108,7 @@ fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
 
 /// Memory of each node, and the size of all files.
 fn stage(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
-    let memory = gateways.programs.iter().map(memory).collect::<Result<Vec<_>>>()?;
+    let memory = gateways.processes.iter().map(memory).collect::<Result<Vec<_>>>()?;
     let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(dir))?;
     let size = sizes.split_whitespace().next().unwrap_or_default();
     Ok(vec![name.to_owned(), each(&memory), size.to_owned()])
@@ -123,15 +123,15 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
     let start = Instant::now();
     let count = |name| metric(gateways.ports[0], name, &format!("function=\"{NAME}\""));
     let stored = count("slimfaas_async_enqueued_total")?;
-    let (mut delivered, mut highest) = (vec![(0.0, 0)], vec![0.0; gateways.programs.len()]);
+    let (mut delivered, mut highest) = (vec![(0.0, 0)], vec![0.0; gateways.processes.len()]);
     let (mut last, mut deadline) = (0, start + STEP_TIMEOUT);
     while last < stored {
         std::thread::sleep(INTERVAL);
         interrupts::check()?;
         let done = count("slimfaas_async_succeeded_total")?;
         delivered.push((start.elapsed().as_secs_f64(), done));
-        for (highest, program) in highest.iter_mut().zip(&gateways.programs) {
-            *highest = memory(program)?.max(*highest);
+        for (highest, process) in highest.iter_mut().zip(&gateways.processes) {
+            *highest = memory(process)?.max(*highest);
         }
         if done >= last + STEP || done == stored {
             progress(&format!("{done:>8} of {stored} delivered"));

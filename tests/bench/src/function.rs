@@ -8,9 +8,9 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use xtask::terminal::failure;
 
-use crate::program::{head_length, loopback};
+use crate::process::{head_length, loopback};
 
-/// Fits a 64 KiB body with its head.
+/// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
 
 /// Serves until the process ends. `on_call` gets the time at which each request was complete.

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::program::{Program, free_port, request};
+use crate::process::{BenchProcess, free_port, request};
 
 /// Admin token and peer key of the benchmark's nodes.
 const SECRET: &str = "the secret of a benchmark's gateways";
@@ -24,7 +24,7 @@ pub(crate) fn function(name: &str, port: u16, slots: u32) -> Value {
 }
 
 pub(crate) struct BenchGateways {
-    pub(crate) programs: Vec<Program>,
+    pub(crate) processes: Vec<BenchProcess>,
     pub(crate) ports: Vec<u16>,
 }
 
@@ -38,10 +38,10 @@ impl BenchGateways {
         let nodes = peers.iter().enumerate().map(|(node, port)| format!("slimfaas-{node}=127.0.0.1:{port}"));
         let nodes = nodes.collect::<Vec<_>>().join(",");
         let functions = json!({ "Functions": [function] }).to_string();
-        let mut programs = Vec::new();
+        let mut processes = Vec::new();
         for (node, (port, peer)) in ports.iter().zip(&peers).enumerate() {
             let name = format!("slimfaas-{node}");
-            let mut command = Program::command(binary);
+            let mut command = BenchProcess::command(binary);
             command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", &functions);
             command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__Listen__Address", "127.0.0.1");
             command.env("SlimFaas__Store__Directory", dir.join(&name)).env("SlimFaas__Hostname", &name);
@@ -55,15 +55,15 @@ impl BenchGateways {
                 command.env("SlimFaas__Peer__Port", peer.to_string()).env("SlimFaas__Peer__KeyFile", &secret);
                 command.env("SlimFaas__Peer__Nodes", &nodes);
             }
-            programs.push(Program::start(&name, dir, &mut command)?);
+            processes.push(BenchProcess::start(&name, dir, &mut command)?);
         }
-        for (program, port) in programs.iter_mut().zip(&ports) {
-            program.wait_until(|| {
+        for (process, port) in processes.iter_mut().zip(&ports) {
+            process.wait_until(|| {
                 let is_ready = request(*port, "GET", "/ready", "")?.status == 200;
                 Ok(is_ready && metric(*port, "slimfaas_store_voters", "")? == count as u64)
             })?;
         }
-        Ok(Self { programs, ports })
+        Ok(Self { processes, ports })
     }
 
     /// Pauses or resumes deliveries to a function.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use xtask::cargo::{Build, gateway_binary};
+use xtask::binaries::{Build, gateway_binary};
 use xtask::terminal::line;
 
 use crate::measure::memory;
-use crate::program::{Program, free_port, loopback, request, start_function};
+use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 use crate::sync::gateway_settings;
 
 const PATH: &str = "/function/bench/64";
@@ -26,9 +26,9 @@ pub(crate) fn run(options: &IdleOptions) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let (_function, function_port) = start_function(scratch.path())?;
     let port = free_port()?;
-    let mut command = Program::command(gateway_binary(Build::Dist)?);
+    let mut command = BenchProcess::command(gateway_binary(Build::Dist)?);
     gateway_settings(&mut command, port, function_port, 2);
-    let mut gateway = Program::start("gateway", scratch.path(), &mut command)?;
+    let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", PATH, "")?.status == 200))?;
     let before = memory(&gateway)?;
     let mut connections = Vec::with_capacity(options.connections);

@@ -1,23 +1,23 @@
-//! `bench instructions`: instructions of the gateway's own code for one synchronous call. They repeat within a percent on
-//! any machine of an architecture, so a test can find a regression that measured times would hide.
+//! `bench instructions`: instructions of the gateway's own code for one synchronous call. The count is stable within
+//! 1 % on any machine of an architecture, so it reveals regressions that timings would hide.
 
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use xtask::cargo::{Build, gateway_binary};
+use xtask::binaries::{Build, gateway_binary};
 use xtask::packages;
 use xtask::terminal::line;
 
 use crate::load::{BenchLoad, Protocol};
-use crate::program::{Program, free_port, loopback, request, start_function};
+use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 use crate::sync::gateway_settings;
 
 const CALLS: u64 = 20_000;
 const PATH: &str = "/function/bench/64";
-/// Valgrind is some fifty times slower than the processor.
-const PERIOD: Duration = Duration::from_secs(120);
+/// Maximum duration of the measurement; Valgrind slows the gateway down about fifty times.
+const PERIOD: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 pub(crate) struct InstructionOptions {
@@ -31,11 +31,11 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let (_function, function_port) = start_function(scratch.path())?;
     let port = free_port()?;
-    let mut command = Program::command("valgrind");
+    let mut command = BenchProcess::command("valgrind");
     command.args(["--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null"]);
     command.arg(gateway_binary(Build::Release)?);
     gateway_settings(&mut command, port, function_port, 1);
-    let mut gateway = Program::start("gateway", scratch.path(), &mut command)?;
+    let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", PATH, "")?.status == 200))?;
     let load = BenchLoad {
         addresses: vec![loopback(port)],

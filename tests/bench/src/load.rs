@@ -14,15 +14,15 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use xtask::interrupts;
 
-use crate::program::{TIMEOUT, head_length};
+use crate::process::{TIMEOUT, head_length};
 
-/// Fits a 64 KiB body with its head.
+/// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
 
-/// What is sent, and which answers are right.
+/// The request to send and the response to expect.
 #[derive(Clone)]
 pub(crate) enum Protocol {
-    /// `GET` without `upload`, else `POST`. `status` and `download` are those of a right answer.
+    /// Sends `GET`, or `POST` with `upload` bytes; expects `status` and `download` bytes.
     Http { path: String, upload: usize, status: u16, download: usize },
     /// Publishes to a subject of JetStream, which acknowledges on the reply subject.
     Nats { subject: &'static str, upload: usize },
@@ -31,7 +31,7 @@ pub(crate) enum Protocol {
 }
 
 pub(crate) struct BenchLoad {
-    /// Connections are spread over them.
+    /// Server addresses, over which the connections are spread.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) protocol: Protocol,
     pub(crate) connections: usize,
@@ -39,7 +39,7 @@ pub(crate) struct BenchLoad {
     pub(crate) window: usize,
     pub(crate) warmup: Duration,
     pub(crate) period: Duration,
-    /// Ends the run before `period` is over.
+    /// Number of requests after which the run ends, even before `period` is over.
     pub(crate) requests: u64,
 }
 
@@ -99,8 +99,9 @@ struct LoadConnection {
     request: Vec<u8>,
     /// Start of each request without an answer.
     started: VecDeque<Instant>,
-    /// How many of them are not sent completely, and the bytes sent of the first.
+    /// Number of requests that are not completely sent.
     unsent: usize,
+    /// Bytes sent of the first such request.
     sent: usize,
     /// NATS closes connections that do not answer its `PING`.
     owes_pong: bool,

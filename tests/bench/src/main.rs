@@ -1,19 +1,20 @@
 //! `cargo xtask bench`: what the gateway costs on this machine, beside other software in the same minutes. Not part of
 //! any test. `docs/benchmarks.md` explains the figures.
 //!
-//! `load.rs` is the client, `program.rs` starts what is measured, `measure.rs` combines them; the other files are one
+//! `load.rs` is the client, `process.rs` starts what is measured, `measure.rs` combines them; the other files are one
 //! benchmark each.
 #![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
 
 mod coldstart;
 mod depth;
+mod events;
 mod function;
 mod gateways;
 mod idle;
 mod instructions;
 mod load;
 mod measure;
-mod program;
+mod process;
 mod queue;
 mod sync;
 
@@ -49,6 +50,8 @@ enum Benchmark {
     Queue(queue::QueueOptions),
     /// Storing a million calls for a paused function, then delivering them
     Depth(depth::DepthOptions),
+    /// Latency of event fan-out, with and without a subscriber that hangs
+    Events(events::FanOutOptions),
     /// Serve the function that other benchmarks call
     #[command(hide = true)]
     Function { port: u16 },
@@ -70,11 +73,12 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Coldstart(options) => coldstart::run(&options),
         Benchmark::Queue(options) => queue::run(&options),
         Benchmark::Depth(options) => depth::run(&options),
+        Benchmark::Events(options) => events::run(&options),
         Benchmark::Identity | Benchmark::Function { .. } => identity(),
     }
 }
 
-/// The benchmark is part of the black-box package, which creates nodes and pods from control groups.
+/// The benchmark is part of the black-box package, which creates nodes and pods from cgroups.
 fn identity() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "the eBPF programs need root");
     let object = ebpf::build(ebpf::EbpfVariant::Silent)?;

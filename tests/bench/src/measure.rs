@@ -1,4 +1,4 @@
-//! Measures load on running programs, and prints the results.
+//! Measures load on running processes, and prints the results.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use serde::Serialize;
 use xtask::terminal::{Colour, line, paint, progress};
 
 use crate::load::BenchLoad;
-use crate::program::Program;
+use crate::process::BenchProcess;
 
 /// Interval of the memory readings under load.
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,24 +25,24 @@ pub(crate) struct Sample {
     pub(crate) p50_micros: f64,
     pub(crate) p99_micros: f64,
     pub(crate) p999_micros: f64,
-    /// CPU time per request of all programs together.
+    /// CPU time per request of all processes together, in microseconds.
     pub(crate) cpu_micros: f64,
-    /// The highest resident memory of each program.
+    /// Peak resident memory of each process, in MiB.
     pub(crate) memory_mib: Vec<f64>,
 }
 
-/// Runs the load and watches `programs`, each with its child processes.
-pub(crate) fn measure(load: &BenchLoad, programs: &[Program]) -> Result<Sample> {
-    let cpu = || programs.iter().map(|program| Ok(usage(program)?.0)).sum::<Result<f64>>();
+/// Runs the load and watches `processes`, each with its child processes.
+pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sample> {
+    let cpu = || processes.iter().map(|process| Ok(usage(process)?.0)).sum::<Result<f64>>();
     let mut cpu_before = 0.0;
     let done = AtomicBool::new(false);
     let (latencies, memory_mib) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| {
-            let mut highest = vec![0.0; programs.len()];
+            let mut highest = vec![0.0; processes.len()];
             while !done.load(Ordering::Relaxed) {
-                for (highest, program) in highest.iter_mut().zip(programs) {
-                    // If the program has ended, the load fails.
-                    let (_, memory) = usage(program).unwrap_or_default();
+                for (highest, process) in highest.iter_mut().zip(processes) {
+                    // If the process has ended, the load fails.
+                    let (_, memory) = usage(process).unwrap_or_default();
                     *highest = memory.max(*highest);
                 }
                 std::thread::sleep(SAMPLING_INTERVAL);
@@ -70,21 +70,21 @@ pub(crate) fn measure(load: &BenchLoad, programs: &[Program]) -> Result<Sample> 
 }
 
 /// Resident memory in MiB.
-pub(crate) fn memory(program: &Program) -> Result<f64> {
-    Ok(usage(program)?.1)
+pub(crate) fn memory(process: &BenchProcess) -> Result<f64> {
+    Ok(usage(process)?.1)
 }
 
-/// CPU time in microseconds and resident memory in MiB of a program with its child processes.
-fn usage(program: &Program) -> Result<(f64, f64)> {
+/// CPU time in microseconds and resident memory in MiB of a process with its child processes.
+fn usage(process: &BenchProcess) -> Result<(f64, f64)> {
     let mut stats = BTreeMap::new();
     for entry in fs::read_dir("/proc").context("cannot list processes")?.flatten() {
         let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else { continue };
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         stats.extend(parse_stat(&stat).map(|stat| (id, stat)));
     }
-    ensure!(stats.contains_key(&program.id()), "a measured program has ended");
+    ensure!(stats.contains_key(&process.id()), "a measured process has ended");
     let (mut ticks, mut pages) = (0, 0);
-    let mut open = vec![program.id()];
+    let mut open = vec![process.id()];
     while let Some(id) = open.pop() {
         ticks += stats[&id][1] + stats[&id][2];
         pages += stats[&id][3];
@@ -102,10 +102,10 @@ fn parse_stat(text: &str) -> Option<[u64; 4]> {
     Some([field(4)?, field(14)?, field(15)?, field(24)?])
 }
 
-/// Running programs that are compared with others.
+/// Running processes that are compared with others.
 pub(crate) struct BenchTarget {
     pub(crate) name: &'static str,
-    pub(crate) programs: Vec<Program>,
+    pub(crate) processes: Vec<BenchProcess>,
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
@@ -117,8 +117,8 @@ pub(crate) struct BenchCase {
     samples: Vec<Sample>,
 }
 
-/// Measures the targets in turns, so that other activity on the machine affects all alike. `load`: what a target
-/// gets, or `None` to leave it out.
+/// Measures the targets in alternation, so that other activity on the machine affects all alike. `load` returns the
+/// load for a target, or `None` to skip it.
 pub(crate) fn compare(
     table: &str,
     rounds: usize,
@@ -128,13 +128,13 @@ pub(crate) fn compare(
     let case = |target: &BenchTarget| BenchCase { table: table.to_owned(), target: target.name, samples: Vec::new() };
     let mut cases: Vec<BenchCase> = targets.iter().map(case).collect();
     for round in 0..rounds {
-        for place in 0..targets.len() {
+        for position in 0..targets.len() {
             // Each round starts with another target: the first finds the machine in another state.
-            let index = (place + round) % targets.len();
+            let index = (position + round) % targets.len();
             let target = &mut targets[index];
-            target.programs.iter_mut().try_for_each(Program::check_alive)?;
+            target.processes.iter_mut().try_for_each(BenchProcess::check_alive)?;
             let Some(load) = load(target)? else { continue };
-            let sample = measure(&load, &target.programs).with_context(|| format!("{table}: {}", target.name))?;
+            let sample = measure(&load, &target.processes).with_context(|| format!("{table}: {}", target.name))?;
             progress(&format!("{table}: {:<12} {:>7.0}/s", target.name, sample.requests_per_second));
             cases[index].samples.push(sample);
         }
@@ -179,7 +179,7 @@ pub(crate) fn print_table(title: &str, head: &[&str], rows: &[Vec<String>]) {
     }
 }
 
-/// The value that a part of all values do not exceed; NaN without values.
+/// Returns the nearest-rank quantile, or NaN without values.
 pub(crate) fn quantile(values: impl IntoIterator<Item = f64>, quantile: f64) -> f64 {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::json;
-use xtask::cargo::{Build, gateway_binary, repository};
+use xtask::binaries::{Build, gateway_binary};
+use xtask::cargo::repository;
 use xtask::terminal::{Colour, line, paint, progress};
 use xtask::{interrupts, packages, tools};
 
@@ -18,10 +19,10 @@ use crate::function;
 use crate::gateways::{BenchGateways, function as function_at};
 use crate::load::{BenchLoad, Protocol, nats_publish, nats_subscribe, redis_command};
 use crate::measure::{BenchTarget, compare, disk_syncs, print_table, quantile, write_json};
-use crate::program::{Program, TIMEOUT, free_port, loopback};
+use crate::process::{BenchProcess, TIMEOUT, free_port, loopback};
 
 const BODY_BYTES: usize = 1024;
-/// Opens connections and lets group commits reach their size.
+/// Duration of the warm-up, which opens connections and lets group commits reach their size.
 const WARMUP: Duration = Duration::from_millis(300);
 /// Subject of the NATS stream, and key of the Redis stream.
 const QUEUE: &str = "queue";
@@ -31,7 +32,7 @@ pub(crate) struct QueueOptions {
     /// Nodes of each target
     #[arg(long, value_delimiter = ',', default_value = "1,3")]
     nodes: Vec<usize>,
-    /// Callers at once, each with one call in flight
+    /// Concurrent callers, each with one call in flight
     #[arg(long, value_delimiter = ',', default_value = "1,4,16,256")]
     callers: Vec<usize>,
     /// Duration of one measurement
@@ -59,7 +60,7 @@ enum QueueTarget {
     Gateway,
     /// JetStream with `sync_interval: always`
     Nats,
-    /// The same, with one connection to each node for all callers, as NATS' clients do
+    /// JetStream with one shared connection per node, as NATS clients use it
     NatsShared,
     /// Streams with `appendfsync always`
     Redis,
@@ -86,24 +87,24 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
         let silent = TcpListener::bind(loopback(0))?;
         let mut targets = Vec::new();
         for store in &options.only {
-            let program = if *store == QueueTarget::Gateway {
+            let binary = if *store == QueueTarget::Gateway {
                 &gateway
             } else if *store == QueueTarget::Redis {
                 &redis
             } else {
                 &nats
             };
-            let Some(program) = program else { continue };
+            let Some(binary) = binary else { continue };
             let dir = tempfile::tempdir_in(&scratch)?.keep();
             targets.push(match store {
                 QueueTarget::Gateway => {
                     let function = function_at("silent", silent.local_addr()?.port(), 1);
-                    let BenchGateways { programs, ports } = BenchGateways::start(program, &dir, *nodes, &function)?;
-                    BenchTarget { name: "gateway", programs, addresses: ports.into_iter().map(loopback).collect() }
+                    let BenchGateways { processes, ports } = BenchGateways::start(binary, &dir, *nodes, &function)?;
+                    BenchTarget { name: "gateway", processes, addresses: ports.into_iter().map(loopback).collect() }
                 }
-                QueueTarget::Nats => start_nats("nats", program, &dir, *nodes)?,
-                QueueTarget::NatsShared => start_nats("nats, shared", program, &dir, *nodes)?,
-                QueueTarget::Redis => start_redis(program, &dir, *nodes)?,
+                QueueTarget::Nats => start_nats("nats", binary, &dir, *nodes)?,
+                QueueTarget::NatsShared => start_nats("nats, shared", binary, &dir, *nodes)?,
+                QueueTarget::Redis => start_redis(binary, &dir, *nodes)?,
             });
         }
         for callers in &options.callers {
@@ -161,10 +162,10 @@ fn load(target: &BenchTarget, callers: usize, nodes: usize, period: Duration) ->
 }
 
 /// NATS nodes with a stream that has a replica on each and syncs every message.
-fn start_nats(name: &'static str, program: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
+fn start_nats(name: &'static str, binary: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
     let ports = (0..2 * nodes).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
     let (ports, routes) = ports.split_at(nodes);
-    let mut programs = Vec::new();
+    let mut processes = Vec::new();
     for (node, (port, route)) in ports.iter().zip(routes).enumerate() {
         let mut settings = json!({
             "server_name": format!("nats-{node}"),
@@ -177,12 +178,12 @@ fn start_nats(name: &'static str, program: &Path, dir: &Path, nodes: usize) -> R
         }
         let file = dir.join(format!("{node}.conf"));
         std::fs::write(&file, settings.to_string())?;
-        let mut command = Program::command(program);
-        programs.push(Program::start(&format!("nats-{node}"), dir, command.arg("--config").arg(&file))?);
+        let mut command = BenchProcess::command(binary);
+        processes.push(BenchProcess::start(&format!("nats-{node}"), dir, command.arg("--config").arg(&file))?);
     }
     let stream =
         json!({ "name": "QUEUE", "subjects": [QUEUE], "storage": "file", "num_replicas": nodes, "discard": "new" });
-    programs[0].wait_until(|| {
+    processes[0].wait_until(|| {
         let mut connection = TcpStream::connect(loopback(ports[0]))?;
         // There is no answer while the nodes have no leader.
         connection.set_read_timeout(Some(Duration::from_secs(2)))?;
@@ -199,17 +200,17 @@ fn start_nats(name: &'static str, program: &Path, dir: &Path, nodes: usize) -> R
         ensure!(answer.contains(&format!("\"num_replicas\":{nodes}")), "cannot create the stream: {answer}");
         Ok(true)
     })?;
-    Ok(BenchTarget { name, programs, addresses: ports.iter().copied().map(loopback).collect() })
+    Ok(BenchTarget { name, processes, addresses: ports.iter().copied().map(loopback).collect() })
 }
 
 /// A Redis server and its replicas, which all sync every entry.
-fn start_redis(program: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
+fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
     let ports = (0..nodes).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
-    let mut programs = Vec::new();
+    let mut processes = Vec::new();
     for (node, port) in ports.iter().enumerate() {
         let data = dir.join(node.to_string());
         std::fs::create_dir(&data)?;
-        let mut command = Program::command(program);
+        let mut command = BenchProcess::command(binary);
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(&data);
         command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
         // A rewrite of the file would distort a measurement.
@@ -217,11 +218,11 @@ fn start_redis(program: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> 
         if node > 0 {
             command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
         }
-        programs.push(Program::start(&format!("redis-{node}"), dir, &mut command)?);
+        processes.push(BenchProcess::start(&format!("redis-{node}"), dir, &mut command)?);
     }
     let replicas = format!(":{}", nodes - 1);
-    programs[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == replicas))?;
-    Ok(BenchTarget { name: "redis", programs, addresses: vec![loopback(ports[0])] })
+    processes[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == replicas))?;
+    Ok(BenchTarget { name: "redis", processes, addresses: vec![loopback(ports[0])] })
 }
 
 /// Sends one command; returns the first line of the answer.

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use xtask::cargo::{Build, gateway_binary};
+use xtask::binaries::{Build, gateway_binary};
 use xtask::packages;
 
 use crate::load::{BenchLoad, Protocol};
 use crate::measure::{BenchTarget, compare, memory, print_table, write_json};
-use crate::program::{Program, free_port, loopback, request, start_function};
+use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 
-/// Opens connections and fills the proxies' pools.
+/// Duration of the warm-up, which opens connections and fills the proxies' pools.
 const WARMUP: Duration = Duration::from_millis(700);
-/// Before idle memory is read.
+/// Delay before idle memory is read.
 const SETTLE: Duration = Duration::from_secs(1);
 const LARGE: usize = 64 * 1024;
 /// Name, bytes of the request's and of the response's body.
@@ -36,7 +36,7 @@ pub(crate) struct SyncOptions {
     /// Targets to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "direct,nginx,haproxy,gateway")]
     only: Vec<Proxy>,
-    /// Connections at once
+    /// Concurrent connections
     #[arg(long, value_delimiter = ',', default_value = "1,16,64")]
     connections: Vec<usize>,
     /// Write all measurements to this file
@@ -51,12 +51,14 @@ enum Proxy {
     Nginx,
     Haproxy,
     Gateway,
-    /// The gateway, with a limit on parallel calls that is never reached
+    /// The gateway, with a concurrency limit that is never reached
     GatewayLimited,
     /// The gateway, which exports 1 % of all traces to the function
     GatewayTraces1,
     /// The gateway, which exports all traces to the function
     GatewayTraces100,
+    /// The gateway, which records all traces while its collector is down
+    GatewayCollectorDown,
 }
 
 pub(crate) fn run(options: &SyncOptions) -> Result<()> {
@@ -69,7 +71,7 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     let mut function = Some(function);
     let mut targets = Vec::new();
     for proxy in &options.only {
-        let (name, program, own_port) = match proxy {
+        let (name, process, own_port) = match proxy {
             // Its CPU time and memory are the function's.
             Proxy::Direct => ("direct", function.take().context("`direct` is listed twice")?, port),
             Proxy::Nginx => start_proxy("nginx", scratch.path(), |own| nginx(scratch.path(), own, port, cores))?,
@@ -83,14 +85,17 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
             Proxy::GatewayTraces1 => {
                 start_gateway("gateway, 1 % traces", scratch.path(), port, cores, &traces("0.01", port))?
             }
+            Proxy::GatewayCollectorDown => {
+                start_gateway("gateway, collector down", scratch.path(), port, cores, &traces("1", free_port()?))?
+            }
             Proxy::GatewayTraces100 => {
                 start_gateway("gateway, all traces", scratch.path(), port, cores, &traces("1", port))?
             }
         };
-        targets.push(BenchTarget { name, programs: vec![program], addresses: vec![loopback(own_port)] });
+        targets.push(BenchTarget { name, processes: vec![process], addresses: vec![loopback(own_port)] });
     }
     std::thread::sleep(SETTLE);
-    let idle = |target: &BenchTarget| Ok(vec![target.name.to_owned(), format!("{:.1}", memory(&target.programs[0])?)]);
+    let idle = |target: &BenchTarget| Ok(vec![target.name.to_owned(), format!("{:.1}", memory(&target.processes[0])?)]);
     let idle = targets.iter().map(idle).collect::<Result<Vec<_>>>()?;
     let mut cases = Vec::new();
     for (shape, upload, download) in SHAPES {
@@ -122,7 +127,7 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     write_json(options.json.as_deref(), &cases)
 }
 
-/// The path of a response with so many bytes.
+/// Returns the path whose response has `bytes` bytes.
 fn path(target: &str, bytes: usize) -> String {
     let prefix = if target.starts_with("gateway") { "/function/bench" } else { "" };
     format!("{prefix}/{bytes}")
@@ -133,11 +138,11 @@ fn start_proxy(
     name: &'static str,
     dir: &Path,
     command: impl FnOnce(u16) -> Result<Command>,
-) -> Result<(&'static str, Program, u16)> {
+) -> Result<(&'static str, BenchProcess, u16)> {
     let port = free_port()?;
-    let mut program = Program::start(name, dir, &mut command(port)?)?;
-    program.wait_until(|| Ok(request(port, "GET", &path(name, 64), "")?.status == 200))?;
-    Ok((name, program, port))
+    let mut process = BenchProcess::start(name, dir, &mut command(port)?)?;
+    process.wait_until(|| Ok(request(port, "GET", &path(name, 64), "")?.status == 200))?;
+    Ok((name, process, port))
 }
 
 fn nginx(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
@@ -184,7 +189,7 @@ http {{
     );
     let file = dir.join("nginx.conf");
     std::fs::write(&file, config)?;
-    let mut command = Program::command("nginx");
+    let mut command = BenchProcess::command("nginx");
     command.arg("-p").arg(dir).arg("-e").arg("stderr").arg("-c").arg(file);
     Ok(command)
 }
@@ -211,7 +216,7 @@ backend function
     );
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, config)?;
-    let mut command = Program::command("haproxy");
+    let mut command = BenchProcess::command("haproxy");
     command.arg("-db").arg("-f").arg(file);
     Ok(command)
 }
@@ -239,10 +244,10 @@ fn start_gateway(
     function: u16,
     cores: usize,
     settings: &[(&str, String)],
-) -> Result<(&'static str, Program, u16)> {
+) -> Result<(&'static str, BenchProcess, u16)> {
     let binary = gateway_binary(Build::Dist)?;
     start_proxy(name, dir, |port| {
-        let mut command = Program::command(binary);
+        let mut command = BenchProcess::command(binary);
         gateway_settings(&mut command, port, function, cores);
         command.envs(settings.iter().map(|(name, value)| (name, value)));
         Ok(command)

@@ -7,15 +7,14 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 
-use super::layout::{API_ADDRESS, API_SERVICE, ClusterDir, ClusterNode, NAME};
+use super::layout::{ADMINISTRATOR, API_ADDRESS, API_SERVICE, ClusterDir, ClusterNode, NAME};
 
 /// Users of the API server.
-pub(crate) const ADMINISTRATOR: &str = "admin";
 pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 pub(crate) const SCHEDULER: &str = "system:kube-scheduler";
 pub(crate) const PROXY: &str = "system:kube-proxy";
 pub(crate) const DNS: &str = "system:coredns";
-/// metrics-server and KEDA.
+/// User of metrics-server and KEDA.
 pub(crate) const AUTOSCALERS: &str = "autoscalers";
 
 pub(crate) fn kubelet(node: ClusterNode) -> String {

@@ -1,4 +1,4 @@
-//! metrics-server and KEDA as processes of a running cluster, for comparisons with the gateway. Both serve metrics APIs,
+//! metrics-server and KEDA as processes of the cluster, for comparisons with the gateway. Both serve metrics APIs,
 //! to which the API server forwards requests.
 
 use std::fs;
@@ -7,22 +7,19 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::access;
+use super::binaries::GoBinary;
 use super::control_plane::words;
 use super::layout::{ClusterDir, ClusterNode};
 use super::lifecycle::{kubectl, wait_for};
 use super::processes::{self, ClusterProcess};
-use super::programs::ModuleProgram;
 
-const METRICS_SERVER: ModuleProgram = ModuleProgram {
-    name: "metrics-server",
-    module: "sigs.k8s.io/metrics-server@v0.9.1",
-    package: "./cmd/metrics-server",
-};
+const METRICS_SERVER: GoBinary =
+    GoBinary { name: "metrics-server", module: "sigs.k8s.io/metrics-server@v0.9.1", package: "./cmd/metrics-server" };
 /// The next version needs a newer Go.
-const KEDA: ModuleProgram =
-    ModuleProgram { name: "keda-operator", module: "github.com/kedacore/keda/v2@v2.21.0", package: "./cmd/operator" };
-/// Answers HorizontalPodAutoscalers with what the operator measures.
-const KEDA_ADAPTER: ModuleProgram = ModuleProgram { name: "keda-adapter", package: "./cmd/adapter", ..KEDA };
+const KEDA: GoBinary =
+    GoBinary { name: "keda-operator", module: "github.com/kedacore/keda/v2@v2.21.0", package: "./cmd/operator" };
+/// The adapter that serves the operator's metrics to HorizontalPodAutoscalers.
+const KEDA_ADAPTER: GoBinary = GoBinary { name: "keda-adapter", package: "./cmd/adapter", ..KEDA };
 
 const METRICS_SERVER_PORT: u16 = 10443;
 const KEDA_PORT: u16 = 10444;
@@ -30,17 +27,17 @@ const KEDA_PORT: u16 = 10444;
 /// Gives a process the name resolution of a pod, from the file `$0`.
 const RESOLVE_AS_POD: &str = r#"mount -n --bind "$0" /etc/resolv.conf; exec "$@""#;
 
-/// Starts metrics-server, which HorizontalPodAutoscalers by processor use need.
+/// Starts metrics-server, which HorizontalPodAutoscalers need to scale on CPU utilization.
 pub(crate) fn start_metrics_server(dir: &ClusterDir) -> Result<()> {
-    let (program, _) = METRICS_SERVER.install()?;
+    let (binary, _) = METRICS_SERVER.install()?;
     // The interval of its own manifest.
     let command = words(&format!(
-        "{program}
+        "{binary}
         --kubeconfig={kubeconfig}
         --metric-resolution=15s
         --kubelet-preferred-address-types=InternalIP
         {serving}",
-        program = program.display(),
+        binary = binary.display(),
         kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
         serving = serving(dir, METRICS_SERVER_PORT),
     ));
@@ -63,7 +60,7 @@ pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
     let resolver = dir.access("keda-resolv.conf");
     let dns = ClusterNode::FIRST.address();
     fs::write(&resolver, format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n"))?;
-    let in_cluster = |program: &Path, options: &str| {
+    let in_cluster = |binary: &Path, options: &str| {
         words(&format!(
             "unshare
             --mount
@@ -76,24 +73,24 @@ pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
             POD_NAMESPACE=kube-system
             KEDA_CLUSTER_OBJECT_NAMESPACE=kube-system
             WATCH_NAMESPACE=
-            {program}
+            {binary}
             --cert-dir={certificates}
             {options}",
             resolver = resolver.display(),
             kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
-            program = program.display(),
+            binary = binary.display(),
             certificates = certificates.display(),
         ))
     };
     let operator = in_cluster(
         &operator,
-        "--metrics-service-bind-address=127.0.0.1:19666
+        "--metrics-service-bind-address=127.0.0.1:10666
         --health-probe-bind-address=0
         --enable-prometheus-metrics=false",
     );
     start(dir, KEDA.name, &operator)?;
     let options = format!(
-        "--metrics-service-address=localhost:19666
+        "--metrics-service-address=localhost:10666
         --port=0
         --lister-kubeconfig={kubeconfig}
         {serving}",

@@ -1,4 +1,4 @@
-//! The cluster's control groups. Children of a member join its group, so the version 2 tree below [`NAME`] contains all
+//! The cluster's cgroups. Children of a member join its group, so the version 2 tree below [`NAME`] contains all
 //! processes of the cluster and nothing else.
 //!
 //! The kubelet needs its root group in every mounted hierarchy: controllers may be in version 1 hierarchies.
@@ -13,9 +13,10 @@ use anyhow::{Context, Result, ensure};
 use xtask::packages::output;
 
 use super::layout::{ClusterNode, NAME};
-use super::processes::POLL;
 
-/// For killed processes to end, which may have to write back open files.
+/// Poll interval for the exit of processes.
+pub(crate) const POLL: Duration = Duration::from_millis(10);
+/// Maximum wait for killed processes, which may have to write back open files.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The cluster's group in each hierarchy.
@@ -35,13 +36,13 @@ pub(crate) fn system_group() -> Result<PathBuf> {
     Ok(tracking_group()?.join("system"))
 }
 
-/// Fails if this process cannot create control groups.
+/// Fails if this process cannot create cgroups.
 pub(crate) fn check() -> Result<()> {
     let trial = tracking_group()?.with_file_name(format!("{NAME}-trial-{}", std::process::id()));
-    fs::create_dir(&trial).with_context(|| format!("cannot create the control group {}", trial.display()))?;
+    fs::create_dir(&trial).with_context(|| format!("cannot create the cgroup {}", trial.display()))?;
     let can_kill = trial.join("cgroup.kill").is_file();
     remove_tree(&trial)?;
-    ensure!(can_kill, "the kernel cannot kill control groups: Linux 5.14 or newer is needed");
+    ensure!(can_kill, "the kernel cannot kill cgroups: Linux 5.14 or newer is needed");
     Ok(())
 }
 
@@ -63,7 +64,7 @@ pub(crate) fn create(nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result
     Ok(())
 }
 
-/// Whether any process of a cluster is alive.
+/// Returns whether any process of a cluster is alive.
 pub(crate) fn has_processes() -> Result<bool> {
     let events = fs::read_to_string(tracking_group()?.join("cgroup.events")).unwrap_or_default();
     Ok(events.lines().any(|line| line == "populated 1"))
@@ -102,7 +103,7 @@ fn remove_tree(group: &Path) -> Result<()> {
             Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
                 std::thread::sleep(POLL);
             }
-            done => return done.with_context(|| format!("cannot remove the control group {}", group.display())),
+            done => return done.with_context(|| format!("cannot remove the cgroup {}", group.display())),
         }
     }
 }

@@ -7,14 +7,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 use super::access;
-use super::layout::{ClusterDir, ClusterNode, NAME, SERVICE_NETWORK};
-use super::node;
-use super::programs::Programs;
+use super::binaries::Binaries;
+use super::layout::{ClusterDir, ClusterNode, NAME, NODE_DIR, SERVICE_NETWORK};
 
 /// The API server's process.
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 
-/// Logs the requests of service accounts, which a test compares with the gateway's Role, and who changes replicas.
+/// Logs the requests of service accounts, which a test compares with the gateway's Role, and all changes of replicas.
 const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
@@ -37,29 +36,29 @@ pub(crate) fn audit_log(dir: &ClusterDir) -> PathBuf {
     dir.logs().join("audit.log")
 }
 
-pub(crate) fn etcd(dir: &ClusterDir, programs: &Programs) -> Vec<String> {
+pub(crate) fn etcd(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
     // It has no authentication, so it listens on loopback, where no pod reaches it. Its data does not outlive the
     // cluster.
     words(&format!(
         "{etcd}
         --data-dir={data}
-        --listen-client-urls=http://127.0.0.1:12379
-        --advertise-client-urls=http://127.0.0.1:12379
-        --listen-peer-urls=http://127.0.0.1:12380
-        --initial-advertise-peer-urls=http://127.0.0.1:12380
-        --initial-cluster=default=http://127.0.0.1:12380
+        --listen-client-urls=http://127.0.0.1:10379
+        --advertise-client-urls=http://127.0.0.1:10379
+        --listen-peer-urls=http://127.0.0.1:10380
+        --initial-advertise-peer-urls=http://127.0.0.1:10380
+        --initial-cluster=default=http://127.0.0.1:10380
         --unsafe-no-fsync",
-        etcd = programs.etcd.display(),
+        etcd = binaries.etcd.display(),
         data = dir.path().join("etcd").display(),
     ))
 }
 
-pub(crate) fn api_server(dir: &ClusterDir, programs: &Programs) -> Result<Vec<String>> {
+pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     fs::write(dir.access("audit-policy.yaml"), AUDIT_POLICY)?;
     // Privileged pods: the node agent needs capabilities.
     Ok(words(&format!(
         "{server}
-        --etcd-servers=http://127.0.0.1:12379
+        --etcd-servers=http://127.0.0.1:10379
         --bind-address={address}
         --advertise-address={address}
         --secure-port=6443
@@ -88,7 +87,7 @@ pub(crate) fn api_server(dir: &ClusterDir, programs: &Programs) -> Result<Vec<St
         --profiling=false
         --audit-policy-file={access}/audit-policy.yaml
         --audit-log-path={audit_log}",
-        server = programs.kubernetes(API_SERVER),
+        server = binaries.kubernetes(API_SERVER),
         address = ClusterNode::FIRST.address(),
         access = dir.path().join("access").display(),
         audit_log = audit_log(dir).display(),
@@ -96,25 +95,28 @@ pub(crate) fn api_server(dir: &ClusterDir, programs: &Programs) -> Result<Vec<St
 }
 
 /// Controllers and scheduler, which need a running API server.
-pub(crate) fn controllers(dir: &ClusterDir, programs: &Programs) -> [(&'static str, Vec<String>); 2] {
+pub(crate) fn controllers(dir: &ClusterDir, binaries: &Binaries) -> [(&'static str, Vec<String>); 2] {
     let command = |name: &str, user: &str, options: &str| {
         words(&format!(
-            "{program}
+            "{binary}
             --kubeconfig={kubeconfig}
             --bind-address={address}
             --leader-elect=false
             --profiling=false{options}",
-            program = programs.kubernetes(name),
+            binary = binaries.kubernetes(name),
             kubeconfig = dir.kubeconfig(user).display(),
             address = ClusterNode::FIRST.address(),
         ))
     };
-    // The default plugin directory would be created on the machine.
+    // The default plugin directory would be created on the machine. At the default of 20 requests per second, a test
+    // with hundreds of Deployments would stall the controllers for all other tests.
     let manager = format!(
         "
         --root-ca-file={access}/ca.crt
         --service-account-private-key-file={access}/cluster.key
         --use-service-account-credentials=true
+        --kube-api-qps=500
+        --kube-api-burst=1000
         --allocate-node-cidrs=false
         --flex-volume-plugin-dir={access}/volume-plugins",
         access = dir.path().join("access").display()
@@ -126,7 +128,7 @@ pub(crate) fn controllers(dir: &ClusterDir, programs: &Programs) -> [(&'static s
 }
 
 /// CoreDNS, which StatefulSets need to find their pods. It forwards other names to the machine's resolvers.
-pub(crate) fn dns(dir: &ClusterDir, programs: &Programs) -> Result<Vec<String>> {
+pub(crate) fn dns(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     let resolvers = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     // The plugin fails to start without a resolver.
     let has_resolver = resolvers.lines().any(|line| line.trim_start().starts_with("nameserver"));
@@ -147,7 +149,7 @@ pub(crate) fn dns(dir: &ClusterDir, programs: &Programs) -> Result<Vec<String>> 
     );
     let file = dir.access("Corefile");
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
-    Ok(words(&format!("{}\n-conf\n{}", programs.dns.display(), file.display())))
+    Ok(words(&format!("{}\n-conf\n{}", binaries.dns.display(), file.display())))
 }
 
 /// Manifests of the DNS server's role, and of persistent volumes with a default storage class: there is no provisioner.
@@ -196,7 +198,7 @@ spec:
       nodeSelectorTerms:
       - matchExpressions: [{{ key: kubernetes.io/hostname, operator: In, values: [{name}] }}]
 ",
-            node::DIR
+            NODE_DIR
         ));
     }
     Ok(objects)

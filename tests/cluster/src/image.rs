@@ -1,4 +1,4 @@
-//! `cargo xtask image`: container images of this repository's programs, without Docker, as archives for `docker load`
+//! `cargo xtask image`: container images of this repository's binaries, without Docker, as archives for `docker load`
 //! and `ctr images import`. `deploy/docker/Dockerfile` builds the same images with Docker.
 //!
 //! The same sources give the same bytes: owners, times and the order of files are fixed.
@@ -12,12 +12,13 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
-use xtask::cargo::{Build, agent_binary, connector_binary, gateway_binary, repository, target_dir};
+use xtask::binaries::{Build, agent_binary, connector_binary, gateway_binary};
+use xtask::cargo::{repository, target_dir};
 use xtask::ebpf;
 use xtask::packages::{output, run};
 use xtask::terminal::line;
 
-/// Keeps the namespaces of a pod open.
+/// Image of the container that keeps the namespaces of a pod open.
 pub(crate) const PAUSE: &str = "slimfaas-pause:dev";
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -61,9 +62,9 @@ impl ImageName {
     }
 
     /// Entrypoint, default arguments and user. The agent is root: it loads eBPF programs, and Kubernetes cannot grant
-    /// capabilities to programs of other users.
+    /// capabilities to processes of other users.
     fn process(self) -> (&'static [&'static str], &'static [&'static str], &'static str) {
-        // The number of distroless images.
+        // The UID and GID of distroless images.
         const NONROOT: &str = "65532:65532";
         match self {
             Self::Gateway => (&["/usr/bin/slimfaas"], &["gateway"], NONROOT),
@@ -97,8 +98,8 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
     let agent = names.contains(&ImageName::Agent).then(|| agent_binary(profile)).transpose()?;
     let connector = names.contains(&ImageName::Kafka).then(|| connector_binary(profile)).transpose()?;
     let mut libraries = BTreeSet::new();
-    for program in gateway.iter().chain(&agent) {
-        libraries.extend(parse_libraries(&output(Command::new("ldd").arg(program))?)?);
+    for binary in gateway.iter().chain(&agent) {
+        libraries.extend(parse_libraries(&output(Command::new("ldd").arg(binary))?)?);
     }
     // One layer for all images, so that a node stores it once.
     let needs_base = names.iter().any(|name| *name != ImageName::Pause);
@@ -106,22 +107,22 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
     let mut archives = Vec::new();
     for name in names {
         let root = scratch.join(name.name());
-        let program = root.join(name.process().0[0].trim_start_matches('/'));
-        fs::create_dir_all(program.parent().context("a program has a directory")?)?;
+        let binary = root.join(name.process().0[0].trim_start_matches('/'));
+        fs::create_dir_all(binary.parent().context("a binary has a directory")?)?;
         match name {
-            ImageName::Pause => compile_pause(&program)?,
-            ImageName::Gateway | ImageName::Example => strip(gateway.as_ref(), &program)?,
+            ImageName::Pause => compile_pause(&binary)?,
+            ImageName::Gateway | ImageName::Example => strip(gateway.as_ref(), &binary)?,
             ImageName::Kafka => {
-                strip(connector.as_ref(), &program)?;
-                // Only this program needs OpenSSL.
-                let own = parse_libraries(&output(Command::new("ldd").arg(&program))?)?;
+                strip(connector.as_ref(), &binary)?;
+                // Only this binary needs OpenSSL.
+                let own = parse_libraries(&output(Command::new("ldd").arg(&binary))?)?;
                 for file in own.difference(&libraries) {
                     copy(Path::new(file), &root.join(file.trim_start_matches('/')), 0o755)?;
                 }
             }
             ImageName::Agent => {
-                strip(agent.as_ref(), &program)?;
-                copy(&ebpf::build(ebpf::EbpfVariant::Silent)?, &program.with_file_name(ebpf::OBJECT), 0o644)?;
+                strip(agent.as_ref(), &binary)?;
+                copy(&ebpf::build(ebpf::EbpfVariant::Silent)?, &binary.with_file_name(ebpf::OBJECT), 0o644)?;
             }
         }
         let own = pack_layer(scratch, &root)?;
@@ -131,7 +132,7 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
     Ok(archives)
 }
 
-/// The layer below the programs: libraries, users, name resolution and certificates. No shell, no package manager.
+/// Builds the base layer: libraries, users, name resolution and certificates, without a shell or package manager.
 fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
     let root = scratch.join("base");
     for file in libraries {
@@ -155,11 +156,11 @@ fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
 fn parse_libraries(listed: &str) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for line in listed.lines().map(str::trim) {
-        let place = line.split_once(" => ").map_or(line, |(_, place)| place);
-        if place == "not found" {
+        let location = line.split_once(" => ").map_or(line, |(_, location)| location);
+        if location == "not found" {
             bail!("a library is missing: {line}");
         }
-        let path = place.rsplit_once(" (").map_or(place, |(path, _)| path);
+        let path = location.rsplit_once(" (").map_or(location, |(path, _)| path);
         if path.starts_with('/') {
             found.insert(path.to_owned());
         }
@@ -173,19 +174,19 @@ fn copy(from: &Path, to: &Path, mode: u32) -> Result<()> {
     Ok(fs::set_permissions(to, fs::Permissions::from_mode(mode))?)
 }
 
-/// Copies a program without debug information, which is two thirds of it.
+/// Copies a binary without debug information, which is two thirds of it.
 fn strip(binary: Option<&PathBuf>, to: &Path) -> Result<()> {
-    let binary = binary.context("the program was not built")?;
+    let binary = binary.context("the binary was not built")?;
     run(Command::new("strip").args(["--strip-debug", "-o"]).arg(to).arg(binary))
 }
 
-/// Compiles the pause program, statically linked so that its image needs no base.
-fn compile_pause(program: &Path) -> Result<()> {
+/// Compiles the pause binary, statically linked so that its image needs no base.
+fn compile_pause(binary: &Path) -> Result<()> {
     let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
     rustc.args(["--edition=2024", "-Copt-level=s", "-Cpanic=abort", "-Cstrip=symbols", "-Ccodegen-units=1"]);
-    rustc.args(["-Ctarget-feature=+crt-static", "-Crelocation-model=static", "-o"]).arg(program);
+    rustc.args(["-Ctarget-feature=+crt-static", "-Crelocation-model=static", "-o"]).arg(binary);
     run(rustc.arg("tests/cluster/pause.rs").current_dir(repository()))
-        .context("cannot compile the pause program: it needs a static C library (libc6-dev)")
+        .context("cannot compile the pause binary: it needs a static C library (libc6-dev)")
 }
 
 /// Archives the content of `root` as a layer in `scratch`; returns its digest.

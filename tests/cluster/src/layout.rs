@@ -8,19 +8,25 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-/// Name of the cluster's control groups, of its nftables table and of its directory in `/run`.
+/// Name of the cluster's cgroups, of its nftables table and of its directory in `/run`.
 pub(crate) const NAME: &str = "slimfaas-cluster";
+
+/// The API server's user for tests and kubectl.
+pub(crate) const ADMINISTRATOR: &str = "admin";
+
+/// Mount point of a node's own directory ([`ClusterDir::node`]). Short, because socket paths are limited to 107 bytes.
+pub(crate) const NODE_DIR: &str = "/run/node";
 
 /// Node 1 is this machine, at `.1`; further nodes are network namespaces.
 pub(crate) const NODE_NETWORK: &str = "10.245.0.0/24";
-/// A `/24` of it for each node.
+/// Network of all pods; each node has a `/24` of it.
 pub(crate) const POD_NETWORK: &str = "10.244.0.0/16";
 pub(crate) const SERVICE_NETWORK: &str = "10.96.0.0/16";
 /// The API server's Service: the first address of the network.
 pub(crate) const API_SERVICE: &str = "10.96.0.1";
 pub(crate) const API_ADDRESS: &str = "https://10.245.0.1:6443";
 
-/// Each node takes about 150 MB.
+/// Maximum number of nodes; each takes about 150 MB.
 pub(crate) const NODES_MAX: u8 = 4;
 
 /// A node, counted from 1.
@@ -72,7 +78,7 @@ impl ClusterDir {
 
     /// The credentials of an API server's user.
     pub(crate) fn kubeconfig(&self, user: &str) -> PathBuf {
-        if user == crate::access::ADMINISTRATOR {
+        if user == ADMINISTRATOR {
             return self.0.join("kubeconfig");
         }
         self.access(&format!("{}.kubeconfig", user.replace(':', "-")))
@@ -86,7 +92,7 @@ impl ClusterDir {
         self.0.join("processes")
     }
 
-    /// The files of one node, which sees them as [`crate::node::DIR`].
+    /// The files of one node, which sees them as [`NODE_DIR`].
     pub(crate) fn node(&self, node: ClusterNode) -> PathBuf {
         self.0.join(node.name())
     }

@@ -13,17 +13,17 @@ use xtask::interrupts;
 use xtask::packages::output;
 use xtask::terminal::{failure, progress};
 
-use super::layout::{ClusterDir, ClusterNode, NAME, remove_dir};
+use super::binaries::Binaries;
+use super::layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NAME, remove_dir};
 use super::processes::{self, ClusterProcess};
-use super::programs::Programs;
 use super::{access, cgroups, control_plane, network, node};
 
-/// For each step of the start. All together take some ten seconds on an idle machine.
+/// Timeout of each startup step. All steps together take about ten seconds on an idle machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Between checks that start a program.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between readiness checks, each of which starts a process.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Kernel settings that a cluster changes; `down` restores them. The first two are set here, if they exist, the others by
+/// Kernel settings that a cluster changes; `down` restores them. The first two are set here if present, the others by
 /// the kubelet.
 const SETTINGS: &[&str] = &[
     "net/ipv4/ip_forward",
@@ -36,7 +36,7 @@ const SETTINGS: &[&str] = &[
     "kernel/keys/root_maxbytes",
 ];
 
-/// What the machine keeps of its cluster in `/run`.
+/// Record in `/run` of the cluster's changes to this machine.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MachineRecord {
     /// The cluster's directory.
@@ -57,7 +57,7 @@ impl MachineRecord {
         serde_json::from_str(&text).map(Some).with_context(|| format!("cannot parse {}", Self::file().display()))
     }
 
-    /// Must be complete before anything that it describes is changed.
+    /// Writes the record atomically. Call it before making the changes that it describes.
     fn write(&self) -> Result<()> {
         let (file, partial) = (Self::file(), Self::file().with_extension("partial"));
         fs::create_dir_all(Path::new("/run").join(NAME))?;
@@ -68,10 +68,7 @@ impl MachineRecord {
 
 /// Fails if this machine cannot run a cluster.
 pub(crate) fn check_machine() -> Result<()> {
-    ensure!(
-        rustix::process::geteuid().is_root(),
-        "a cluster needs root: it creates networks, mounts and control groups"
-    );
+    ensure!(rustix::process::geteuid().is_root(), "a cluster needs root: it creates networks, mounts and cgroups");
     cgroups::check()
 }
 
@@ -89,8 +86,8 @@ pub(crate) fn check_owner(dir: &ClusterDir) -> Result<()> {
 }
 
 /// Starts a cluster and waits until it can run pods. Removes it after a failure, except for its logs.
-pub(crate) fn start(dir: &ClusterDir, programs: &Programs, nodes: u8, pause: &Path) -> Result<()> {
-    try_start(dir, programs, nodes, pause).inspect_err(|_| {
+pub(crate) fn start(dir: &ClusterDir, binaries: &Binaries, nodes: u8, pause: &Path) -> Result<()> {
+    try_start(dir, binaries, nodes, pause).inspect_err(|_| {
         progress("removing the cluster");
         if let Err(error) = remove(dir) {
             failure(&format!("cannot remove the cluster: {error:#}"));
@@ -98,7 +95,7 @@ pub(crate) fn start(dir: &ClusterDir, programs: &Programs, nodes: u8, pause: &Pa
     })
 }
 
-fn try_start(dir: &ClusterDir, programs: &Programs, count: u8, pause: &Path) -> Result<()> {
+fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> Result<()> {
     let nodes = ClusterNode::all(count);
     prepare_machine(dir)?;
     dir.create(nodes.clone())?;
@@ -107,25 +104,25 @@ fn try_start(dir: &ClusterDir, programs: &Programs, count: u8, pause: &Path) -> 
     access::create(dir, nodes.clone())?;
 
     let start = |name: &str, command: &[String]| processes::start(dir, name, command);
-    start("etcd", &control_plane::etcd(dir, programs))?;
-    let api_server = start(control_plane::API_SERVER, &control_plane::api_server(dir, programs)?)?;
+    start("etcd", &control_plane::etcd(dir, binaries))?;
+    let api_server = start(control_plane::API_SERVER, &control_plane::api_server(dir, binaries)?)?;
     let mut anchors = Vec::new();
     for node in nodes.clone() {
-        anchors.push((node, start_containerd(dir, node, programs, pause)?));
+        anchors.push((node, start_containerd(dir, node, binaries, pause)?));
     }
     wait_for(dir, control_plane::API_SERVER, &api_server, || kubectl(dir, &["get", "--raw=/readyz"]).is_ok())?;
-    for (name, command) in control_plane::controllers(dir, programs) {
+    for (name, command) in control_plane::controllers(dir, binaries) {
         start(name, &command)?;
     }
     for (node, anchor) in anchors {
         let name = node.name();
-        start(&format!("{name}-kubelet"), &node::inside(anchor, node::kubelet(dir, node, programs)))?;
-        start(&format!("{name}-kube-proxy"), &node::inside(anchor, node::kube_proxy(dir, node, programs)))?;
+        start(&format!("{name}-kubelet"), &node::inside(anchor, node::kubelet(dir, node, binaries)))?;
+        start(&format!("{name}-kube-proxy"), &node::inside(anchor, node::kube_proxy(dir, node, binaries)))?;
     }
     let objects = dir.access("objects.yaml");
     fs::write(&objects, control_plane::objects(dir, nodes)?)?;
     kubectl(dir, &["create", "--validate=false", &format!("--filename={}", objects.display())])?;
-    start("coredns", &control_plane::dns(dir, programs)?)?;
+    start("coredns", &control_plane::dns(dir, binaries)?)?;
     wait_for_nodes(dir, count.into())
 }
 
@@ -154,8 +151,8 @@ fn setting(name: &str) -> PathBuf {
 }
 
 /// Starts a node's containerd with the pause image. Returns the process that holds the node's namespaces.
-fn start_containerd(dir: &ClusterDir, node: ClusterNode, programs: &Programs, pause: &Path) -> Result<u32> {
-    node::configure(dir, node, programs)?;
+fn start_containerd(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries, pause: &Path) -> Result<u32> {
+    node::configure(dir, node, binaries)?;
     let name = node.name();
     let anchor = processes::start(dir, &name, &node::anchor(dir, node))?;
     wait_for(dir, &name, &anchor, || dir.node(node).join("anchored").is_file())?;
@@ -163,7 +160,7 @@ fn start_containerd(dir: &ClusterDir, node: ClusterNode, programs: &Programs, pa
         network::connect(node, anchor.id)?;
     }
     let name = format!("{name}-containerd");
-    let containerd = processes::start(dir, &name, &node::inside(anchor.id, node::containerd(programs)))?;
+    let containerd = processes::start(dir, &name, &node::inside(anchor.id, node::containerd(binaries)))?;
     wait_for(dir, &name, &containerd, || node::has_containerd(anchor.id))?;
     node::import_image(anchor.id, pause)?;
     Ok(anchor.id)
@@ -228,8 +225,8 @@ pub(crate) fn nodes(dir: &ClusterDir) -> Result<Vec<NodeStatus>> {
 }
 
 pub(crate) fn kubectl(dir: &ClusterDir, arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new(super::programs::clients()?.0);
-    output(command.args(arguments).arg("--request-timeout=5s").env("KUBECONFIG", dir.kubeconfig(access::ADMINISTRATOR)))
+    let mut command = Command::new(super::binaries::clients()?.0);
+    output(command.args(arguments).arg("--request-timeout=5s").env("KUBECONFIG", dir.kubeconfig(ADMINISTRATOR)))
 }
 
 /// Ends and removes whatever exists of a cluster, except for its logs.
@@ -245,7 +242,7 @@ pub(crate) fn remove(dir: &ClusterDir) -> Result<()> {
             }
         }
         for dir in &record.dirs {
-            // Fails if other programs have created files there meanwhile.
+            // Fails if other processes have created files there meanwhile.
             let _in_use = fs::remove_dir(dir);
         }
     }

@@ -1,12 +1,13 @@
 //! `cargo xtask cluster`: a Kubernetes cluster on this machine, for tests, without Docker, a registry or virtual
 //! machines. It consists of etcd, the control plane, and nodes with containerd, kubelet and kube-proxy.
 //!
-//! All its processes are in one control group, and the nodes' mounts in mount namespaces, so that `down` can remove all
+//! All its processes are in one cgroup, and the nodes' mounts in mount namespaces, so that `down` can remove all
 //! of it in any state. There is one cluster on a machine. It needs root.
 #![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
 
 mod access;
 mod autoscalers;
+mod binaries;
 mod cgroups;
 mod control_plane;
 mod image;
@@ -15,7 +16,6 @@ mod lifecycle;
 mod network;
 mod node;
 mod processes;
-mod programs;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,15 +25,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use image::ImageName;
-use layout::{ClusterDir, ClusterNode, NODES_MAX};
-use xtask::cargo::{Build, cargo, target_dir};
+use layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NODES_MAX};
+use xtask::binaries::Build;
+use xtask::cargo::{cargo, target_dir};
 use xtask::interrupts;
 use xtask::packages::path_variable;
 use xtask::terminal::{Colour, exit_code, failure, line, paint, progress};
 
-/// For a stopped process to end by itself.
+/// Time between SIGTERM and SIGKILL when a process is stopped.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Traffic between nodes takes another path through the kernel, which some tests cover.
+/// Number of nodes for tests. Traffic between nodes takes another path through the kernel, which some tests cover.
 const TEST_NODES: u8 = 2;
 
 #[derive(Parser)]
@@ -82,38 +83,49 @@ enum ClusterCommand {
         /// Build only these
         names: Vec<ImageName>,
     },
-    /// Compare the gateway with another way, whose programs are built when first used; takes about 20 minutes
-    Compare { rival: Rival },
-    /// Run the e2e suite with a cluster
+    /// Compare the gateway with an alternative, which is built on first use; takes about 20 minutes
+    Compare { comparison: ClusterComparison },
+    /// Run a test command with a cluster
     #[command(hide = true)]
     RunTests {
+        /// Start metrics-server and KEDA, which the ignored tests need
+        #[arg(long)]
+        soak: bool,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<OsString>,
     },
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
-enum Rival {
-    /// A HorizontalPodAutoscaler by processor use: calls that wait, and the replicas that they cost
+enum ClusterComparison {
+    /// A HorizontalPodAutoscaler on CPU utilization: delayed requests and pod-seconds
     Hpa,
-    /// Cold starts of four applications, beside waking their frozen pods
+    /// Cold starts of four applications, compared with thawing their frozen pods
     ColdStarts,
-    /// KEDA and a HorizontalPodAutoscaler, each beside the gateway: who changes replicas, and lost calls
+    /// KEDA and a HorizontalPodAutoscaler, each beside the gateway: replica changes and failed requests
     Keda,
+}
+
+/// Optional components of a cluster.
+#[derive(Clone, Copy, PartialEq)]
+enum Addons {
+    None,
+    MetricsServer,
+    MetricsServerAndKeda,
 }
 
 fn main() -> ExitCode {
     exit_code(run(ClusterArguments::parse().command))
 }
 
-/// `Ok(false)`: the command ran and reported a failure.
+/// Runs a subcommand. Returns `Ok(false)` if it ran and reported a failure.
 fn run(action: ClusterCommand) -> Result<bool> {
     interrupts::catch()?;
     let dir = ClusterDir::below(&target_dir())?;
     match action {
         ClusterCommand::Up { nodes } => {
             up(&dir, nodes)?;
-            line(&format!("export KUBECONFIG={}", dir.kubeconfig(access::ADMINISTRATOR).display()));
+            line(&format!("export KUBECONFIG={}", dir.kubeconfig(ADMINISTRATOR).display()));
         }
         ClusterCommand::Down => down(&dir)?,
         ClusterCommand::Status => return status(&dir),
@@ -126,21 +138,26 @@ fn run(action: ClusterCommand) -> Result<bool> {
             let names = if names.is_empty() { ValueEnum::value_variants() } else { &*names };
             image::build(names, Build::Dist)?;
         }
-        ClusterCommand::Compare { rival } => return compare(&dir, rival),
-        ClusterCommand::RunTests { command } => return run_tests(&dir, &command, None),
+        ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
+        ClusterCommand::RunTests { soak, command } => {
+            let mut tests = Command::new(&command[0]);
+            tests.args(&command[1..]);
+            let addons = if soak { Addons::MetricsServerAndKeda } else { Addons::None };
+            return run_with_cluster(&dir, tests, Build::Release, addons);
+        }
     }
     Ok(true)
 }
 
 fn up(dir: &ClusterDir, nodes: u8) -> Result<()> {
     lifecycle::check_machine()?;
-    let programs = programs::Programs::install()?;
+    let binaries = binaries::Binaries::install()?;
     let pause = image::build(&[ImageName::Pause], Build::Release)?.remove(0);
     let _lock = lock_machine()?;
     lifecycle::check_owner(dir)?;
     let start = Instant::now();
     lifecycle::remove(dir).context("cannot remove the previous cluster")?;
-    lifecycle::start(dir, &programs, nodes, &pause)?;
+    lifecycle::start(dir, &binaries, nodes, &pause)?;
     progress(&format!("{nodes} node(s) ready in {:.1} s", start.elapsed().as_secs_f64()));
     Ok(())
 }
@@ -156,7 +173,7 @@ fn down(dir: &ClusterDir) -> Result<()> {
 }
 
 fn lock_machine() -> Result<std::fs::File> {
-    programs::lock(&Path::new("/run").join(format!("{}.lock", layout::NAME)))
+    binaries::lock(&Path::new("/run").join(format!("{}.lock", layout::NAME)))
 }
 
 /// Returns whether all processes run and all nodes are ready.
@@ -182,7 +199,7 @@ fn status(dir: &ClusterDir) -> Result<bool> {
         Ok(nodes) => nodes.iter().for_each(|node| show(&node.name, node.is_ready, &node.message)),
         Err(error) => show("nodes", false, &format!("{error:#}")),
     }
-    line(&format!("export KUBECONFIG={}", dir.kubeconfig(access::ADMINISTRATOR).display()));
+    line(&format!("export KUBECONFIG={}", dir.kubeconfig(ADMINISTRATOR).display()));
     Ok(is_well)
 }
 
@@ -201,52 +218,50 @@ fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Runs a comparison, which is a test of the e2e suite.
-fn compare(dir: &ClusterDir, rival: Rival) -> Result<bool> {
-    let name = match rival {
-        Rival::Hpa => "autoscalers::hpa",
-        Rival::Keda => "autoscalers::keda",
-        Rival::ColdStarts => "freezing::",
+/// Runs a comparison: a part of the `cluster` benchmark, or the e2e suite's KEDA test.
+fn compare(dir: &ClusterDir, comparison: ClusterComparison) -> Result<bool> {
+    // `cargo test` reuses the debug build for the benchmark, which only sends requests to the optimized images.
+    let (arguments, build, addons) = match comparison {
+        ClusterComparison::Hpa => ("test --bench cluster -- hpa", Build::Dist, Addons::MetricsServer),
+        ClusterComparison::ColdStarts => ("test --bench cluster -- cold-starts", Build::Release, Addons::None),
+        ClusterComparison::Keda => ("test --test e2e -- keda:: --ignored", Build::Dist, Addons::MetricsServerAndKeda),
     };
-    let tests = "test --workspace --exclude slimfaas-cluster --exclude slimfaas-bench --test e2e";
-    let cargo = cargo(&tests.split(' ').chain([name, "--", "--ignored", "--nocapture"]).collect::<Vec<_>>());
-    let command: Vec<OsString> =
-        [cargo.get_program()].into_iter().chain(cargo.get_args()).map(OsString::from).collect();
-    run_tests(dir, &command, Some(rival))
+    let mut command = cargo(&arguments.split(' ').collect::<Vec<_>>());
+    command.env("SLIMFAAS_REQUIRE", "e2e");
+    run_with_cluster(dir, command, build, addons)
 }
 
-/// Runs the e2e suite with the cluster of `KUBECONFIG`, the running one, or one that is started for it and removed
-/// afterwards. Without any, the suite itself skips its tests or fails. `rival` is added to a cluster of this machine.
-fn run_tests(dir: &ClusterDir, command: &[OsString], rival: Option<Rival>) -> Result<bool> {
-    let mut tests = Command::new(&command[0]);
-    tests.args(&command[1..]);
+/// Runs `tests` with the cluster of `KUBECONFIG`, the running one, or one that is started now and removed afterwards.
+/// Without any, the tests skip or fail by themselves. `build` and `addons` apply only to a cluster of this machine.
+fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: Addons) -> Result<bool> {
     let succeeds = |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
-    let kubeconfig = dir.kubeconfig(access::ADMINISTRATOR);
+    let kubeconfig = dir.kubeconfig(ADMINISTRATOR);
     let is_foreign = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
     if !is_foreign && let Err(error) = lifecycle::check_machine() {
         return succeeds(tests.env("SLIMFAAS_NO_CLUSTER", format!("{error:#}")));
     }
-    let (kubectl, helm) = programs::clients()?;
+    let (kubectl, helm) = binaries::clients()?;
     tests.env("SLIMFAAS_KUBECTL", kubectl).env("SLIMFAAS_HELM", helm);
     if is_foreign {
         return succeeds(&mut tests);
     }
     // Checked before images are built, which takes minutes.
     lifecycle::check_owner(dir)?;
-    let (images, no_agent) = match rival {
-        Some(Rival::Hpa | Rival::Keda) => (image::build(&[ImageName::Gateway, ImageName::Example], Build::Dist)?, None),
-        Some(Rival::ColdStarts) | None => image::build_for_tests()?,
+    let (images, no_agent) = match build {
+        Build::Dist => (image::build(&[ImageName::Gateway, ImageName::Example], build)?, None),
+        Build::Release => image::build_for_tests()?,
     };
+    tests.env("SLIMFAAS_KUBELET", binaries::Binaries::install()?.kubernetes("kubelet"));
     let is_running = lifecycle::running()?.is_some();
     if !is_running {
         up(dir, TEST_NODES)?;
     }
     let run = || {
         load_images(dir, &images)?;
-        if matches!(rival, Some(Rival::Hpa | Rival::Keda)) {
+        if addons != Addons::None {
             autoscalers::start_metrics_server(dir)?;
         }
-        if rival == Some(Rival::Keda) {
+        if addons == Addons::MetricsServerAndKeda {
             autoscalers::start_keda(dir)?;
         }
         tests.env("KUBECONFIG", kubeconfig).env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir));

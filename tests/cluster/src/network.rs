@@ -15,12 +15,11 @@ use anyhow::{Context, Result, ensure};
 use xtask::packages::{output, run};
 
 use super::layout::{ClusterNode, NAME, NODE_NETWORK, POD_NETWORK, SERVICE_NETWORK};
-use super::node;
 
 /// nftables tables of the cluster and of kube-proxy.
 const TABLES: &[&str] = &["ip slimfaas-cluster", "ip kube-proxy", "ip6 kube-proxy"];
 
-/// How containerd connects the node's pods.
+/// Returns the CNI configuration of the node's pods.
 pub(crate) fn pod_network_config(node: ClusterNode) -> String {
     // Without `ipMasq`, which would hide a pod's address from other nodes; `create` masquerades where needed.
     // `hairpinMode` lets a pod reach itself through its Service.
@@ -58,7 +57,7 @@ pub(crate) fn check_free() -> Result<()> {
     Ok(())
 }
 
-/// The machine's part: its address as node 1, a route to Services for processes outside of pods, and masquerading.
+/// Configures this machine: its address as node 1, a route to Services for processes outside of pods, and masquerading.
 pub(crate) fn create() -> Result<()> {
     let address = ClusterNode::FIRST.address();
     shell(&format!(
@@ -80,7 +79,7 @@ END"
 /// Connects a further node, whose network namespace process `anchor` holds.
 pub(crate) fn connect(node: ClusterNode, anchor: u32) -> Result<()> {
     let (link, pods, address) = (format!("sfnode{}", node.0), node.pod_network(), node.address());
-    let inside = node::inside(anchor, ["ip".to_owned()]).join(" ");
+    let inside = format!("nsenter --target {anchor} --net -- ip");
     shell(&format!(
         "ip link add {link} type veth peer name eth0 netns {anchor}
 ip link set {link} master sfnodes up

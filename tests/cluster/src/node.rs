@@ -8,13 +8,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use xtask::packages::{output, run};
 
-use super::layout::{ClusterDir, ClusterNode, POD_NETWORK};
-use super::programs::Programs;
+use super::binaries::Binaries;
+use super::layout::{ClusterDir, ClusterNode, NODE_DIR, POD_NETWORK};
 use super::{access, control_plane::words, image, network};
-
-/// Where a node sees its own directory ([`ClusterDir::node`]). Short, because paths of sockets are limited to 107
-/// bytes.
-pub(crate) const DIR: &str = "/run/node";
 
 /// Directories of the machine over which a node mounts its own. They must exist.
 pub(crate) const MOUNT_POINTS: &[&str] = &["/var/lib/cni", "/var/lib/kubelet"];
@@ -49,16 +45,16 @@ pub(crate) fn anchor(dir: &ClusterDir, node: ClusterNode) -> Vec<String> {
     start.into_iter().map(str::to_owned).chain([dir.node(node).display().to_string()]).collect()
 }
 
-/// `command` in the namespaces of process `anchor`.
+/// Wraps `command` to run in the namespaces of process `anchor`.
 pub(crate) fn inside(anchor: u32, command: impl IntoIterator<Item = String>) -> Vec<String> {
     let enter = ["nsenter", "--target", &anchor.to_string(), "--mount", "--net", "--"].map(str::to_owned);
     enter.into_iter().chain(command).collect()
 }
 
 /// Writes the configuration of the node's processes.
-pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Result<()> {
+pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Result<()> {
     let files = [
-        ("containerd.toml", containerd_config(&programs.cni)),
+        ("containerd.toml", containerd_config(&binaries.cni)),
         ("cni/10-pods.conflist", network::pod_network_config(node)),
         ("kubelet.yaml", kubelet_config(dir, node)),
         // For pods that do not use the cluster's DNS. The machine's file may be a link into /run.
@@ -71,15 +67,15 @@ pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, programs: &Programs
     Ok(())
 }
 
-pub(crate) fn containerd(programs: &Programs) -> Vec<String> {
-    words(&format!("{}\n--config\n{DIR}/containerd.toml", programs.containerd.display()))
+pub(crate) fn containerd(binaries: &Binaries) -> Vec<String> {
+    words(&format!("{}\n--config\n{NODE_DIR}/containerd.toml", binaries.containerd.display()))
 }
 
 fn containerd_config(cni_plugins: &Path) -> String {
     // The disabled plugins probe for file systems that are not used here, or create directories on the machine.
     format!(
         r#"version = 2
-root = "{DIR}/containerd"
+root = "{NODE_DIR}/containerd"
 state = "/run/containerd"
 disabled_plugins = [
     "io.containerd.internal.v1.opt",
@@ -99,7 +95,7 @@ restrict_oom_score_adj = true
 
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "{plugins}"
-conf_dir = "{DIR}/cni"
+conf_dir = "{NODE_DIR}/cni"
 
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 runtime_type = "io.containerd.runc.v2"
@@ -112,14 +108,14 @@ SystemdCgroup = false
     )
 }
 
-pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Vec<String> {
+pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Vec<String> {
     words(&format!(
         "{kubelet}
-        --config={DIR}/kubelet.yaml
+        --config={NODE_DIR}/kubelet.yaml
         --kubeconfig={kubeconfig}
         --hostname-override={name}
         --node-ip={address}",
-        kubelet = programs.kubernetes("kubelet"),
+        kubelet = binaries.kubernetes("kubelet"),
         kubeconfig = dir.kubeconfig(&access::kubelet(node)).display(),
         name = node.name(),
         address = node.address(),
@@ -149,11 +145,11 @@ enforceNodeAllocatable: []
 oomScoreAdj: 0
 # Chains for hostPorts, which are not used and would stay on the machine.
 makeIPTablesUtilChains: false
-podLogsDir: {DIR}/pod-logs
-volumePluginDir: {DIR}/volume-plugins
+podLogsDir: {NODE_DIR}/pod-logs
+volumePluginDir: {NODE_DIR}/volume-plugins
 clusterDNS: ['{dns}']
 clusterDomain: cluster.local
-resolvConf: {DIR}/resolv.conf
+resolvConf: {NODE_DIR}/resolv.conf
 # The disk is shared with the rest of the machine: a full one must not evict pods or remove images, which cannot be
 # pulled again.
 evictionHard: {{ memory.available: 0%, nodefs.available: 0%, nodefs.inodesFree: 0%, imagefs.available: 0% }}
@@ -170,7 +166,7 @@ imageGCLowThresholdPercent: 99
     )
 }
 
-pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, programs: &Programs) -> Vec<String> {
+pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Vec<String> {
     // A limit of 0 leaves the machine's connection tracking unchanged.
     words(&format!(
         "{proxy}
@@ -184,14 +180,14 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, programs: &Program
         --conntrack-max-per-core=0
         --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0",
-        proxy = programs.kubernetes("kube-proxy"),
+        proxy = binaries.kubernetes("kube-proxy"),
         kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
         address = node.address(),
     ))
 }
 
-/// `ctr` in the node's namespaces and the kubelet's containerd namespace.
+/// Returns a `ctr` command for the node's namespaces and the kubelet's containerd namespace.
 fn ctr(anchor: u32, arguments: &[&str]) -> Command {
     let words = inside(anchor, ["ctr", "--namespace", "k8s.io"].iter().chain(arguments).map(|word| (*word).to_owned()));
     let mut command = Command::new(&words[0]);
@@ -199,7 +195,7 @@ fn ctr(anchor: u32, arguments: &[&str]) -> Command {
     command
 }
 
-/// Whether the node's containerd answers.
+/// Returns whether the node's containerd responds.
 pub(crate) fn has_containerd(anchor: u32) -> bool {
     output(&mut ctr(anchor, &["version"])).is_ok()
 }

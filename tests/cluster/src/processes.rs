@@ -10,21 +10,19 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::cgroups;
+use super::cgroups::{self, POLL};
 use super::layout::{ClusterDir, NAME};
 
-/// Poll interval for the end of processes.
-pub(crate) const POLL: Duration = Duration::from_millis(10);
-/// For a process to end after SIGKILL.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for a process to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Joins the control group `$0`, then becomes the program, so that the group contains all its children.
+/// Script that joins the cgroup `$0` and then executes the command, so that the cgroup contains all its children.
 const JOIN_GROUP: &str = r#"echo 0 > "$0/cgroup.procs"; exec "$@""#;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct ClusterProcess {
     pub(crate) id: u32,
-    /// In clock ticks since boot.
+    /// Start time in clock ticks since boot.
     start: u64,
     command: Vec<String>,
 }
@@ -51,7 +49,7 @@ impl ClusterProcess {
     }
 }
 
-/// When a process started; `None` if it has ended.
+/// Returns the start time of a process in clock ticks since boot, or `None` if it has exited.
 fn start_time(id: u32) -> Option<u64> {
     parse_start_time(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }

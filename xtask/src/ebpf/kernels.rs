@@ -10,17 +10,17 @@ use crate::packages::output;
 use crate::terminal::progress;
 use crate::tools;
 
-/// Programs that boot the kernels, each with its Debian package.
-pub(super) const PROGRAMS: &[(&str, &str)] =
+/// Binaries that boot the kernels, each with its Debian package.
+pub(super) const BINARIES: &[(&str, &str)] =
     &[("qemu-system-x86_64", "qemu-system-x86"), ("busybox", "busybox-static"), ("cpio", "cpio"), ("xz", "xz-utils")];
-/// The modules of compressed swap space. Some kernels have a part of them built in.
+/// Kernel modules needed for zram swap. Some kernels have some of them built in.
 const MODULES: [&str; 4] = ["lib/lz4/lz4_compress", "lib/lz4/lz4hc_compress", "mm/zsmalloc", "drivers/block/zram/zram"];
 /// Debian releases and their kernel versions.
 const RELEASES: &[(&str, &str)] =
     &[("bullseye", "5.10"), ("bookworm", "6.1"), ("trixie", "6.12"), ("trixie-backports", "6.18")];
 const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// Downloads missing kernels. Skips releases that the mirror no longer has.
+/// Downloads missing kernels.
 pub(super) fn install() -> Result<()> {
     let dir = tools::dir()?.join("kernels");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -29,16 +29,15 @@ pub(super) fn install() -> Result<()> {
             let prefix = format!("{name}-{version}.");
             Ok(fs::read_dir(&dir)?.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)))
         };
-        if !(has("vmlinuz")? && has("zram")?)
-            && let Err(error) = download(&dir, release, version)
-        {
-            progress(&format!("skipped the kernel of {release}: {error:#}"));
+        if !(has("vmlinuz")? && has("zram")?) {
+            download(&dir, release, version)
+                .with_context(|| format!("cannot download Linux {version} of {release}"))?;
         }
     }
     Ok(())
 }
 
-/// Uses package lists of its own, so that the machine's are left unchanged.
+/// Downloads one kernel, using private package lists so that the system's are left unchanged.
 fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
     progress(&format!("downloading Linux {version} of {release}"));
     let work = dir.join(format!("{release}.partial"));
@@ -54,8 +53,8 @@ fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
         work = work.display()
     );
     fs::write(work.join("apt.conf"), settings)?;
-    let apt = |program: &str, arguments: &[&str]| {
-        output(Command::new(program).arg("-c").arg(work.join("apt.conf")).args(arguments).current_dir(&work))
+    let apt = |binary: &str, arguments: &[&str]| {
+        output(Command::new(binary).arg("-c").arg(work.join("apt.conf")).args(arguments).current_dir(&work))
     };
     apt("apt-get", &["-q", "update"])?;
     let pattern = format!("^linux-image-{}.*cloud-amd64$", version.replace('.', "\\."));

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail};
 use super::TARGET;
 use crate::packages::{output, path_variable};
 
-/// Names a compiler to use.
+/// Environment variable that overrides the compiler.
 const COMPILER: &str = "SLIMFAAS_BPF_RUSTC";
 
-/// A prebuilt compiler on Debian 12, and what the linker is built against.
+/// Debian 12 packages for the compiler and the linker's build dependencies.
 pub(super) const DEBIAN_PACKAGES: &[&str] =
     &["rustc-web", "libstd-rust-web-dev-bpf", "llvm-22-dev", "libpolly-22-dev", "libzstd-dev", "zlib1g-dev"];
 
@@ -57,7 +57,7 @@ impl Toolchain {
         }
     }
 
-    /// A cargo command that compiles with this toolchain.
+    /// Returns a cargo command that compiles with this toolchain.
     pub(super) fn cargo(&self) -> Command {
         match &self.kind {
             CompilerKind::Prebuilt(rustc) => {
@@ -76,14 +76,14 @@ impl Toolchain {
         }
     }
 
-    /// An llvm-strip for objects of the target.
+    /// Finds `llvm-strip`, preferring the compiler's LLVM version.
     pub(super) fn strip(&self) -> Option<PathBuf> {
         let own = llvm_prefix(self.llvm).join("bin/llvm-strip");
         if own.is_file() { Some(own) } else { crate::packages::find("llvm-strip") }
     }
 }
 
-/// The installation directory of one LLVM version on Debian.
+/// Returns the installation directory of an LLVM version: `LLVM_PREFIX`, or Debian's default.
 pub(super) fn llvm_prefix(version: u32) -> PathBuf {
     path_variable("LLVM_PREFIX").unwrap_or_else(|| PathBuf::from(format!("/usr/lib/llvm-{version}")))
 }
@@ -105,7 +105,7 @@ fn nightly() -> Option<Toolchain> {
     sources.is_file().then_some(Toolchain { kind: CompilerKind::Nightly, llvm })
 }
 
-/// The major version in a line such as `LLVM version: 22.1.8`.
+/// Parses the major version from a line such as `LLVM version: 22.1.8`.
 fn llvm_version(verbose: &str) -> Option<u32> {
     let version = verbose.lines().find_map(|line| line.strip_prefix("LLVM version: "))?;
     version.split('.').next()?.parse().ok()

@@ -1,4 +1,4 @@
-//! Which words and paths a Rust file contains outside its comments and literals. It reads tokens, so it needs no build.
+//! Extracts the words and paths of a Rust file, outside comments and literals. It reads tokens, so it needs no build.
 
 use std::iter::Peekable;
 
@@ -12,12 +12,12 @@ pub(crate) struct Token {
     pub(crate) line: usize,
 }
 
-/// All of a file. None where it is no Rust: the compiler reports that.
+/// Returns all tokens of a file, or none if it is not valid Rust: the compiler reports that.
 pub(crate) fn tokens(text: &str) -> Vec<Token> {
     read(text, false)
 }
 
-/// Without items behind `#[cfg(test)]`: tests may import what the module itself may not.
+/// Returns the tokens outside `#[cfg(test)]` items: tests may import what the module itself may not.
 pub(crate) fn production_tokens(text: &str) -> Vec<Token> {
     read(text, true)
 }
@@ -62,7 +62,7 @@ fn marks_test(next: Option<&TokenTree>) -> bool {
     matches!(next, Some(TokenTree::Group(attribute)) if attribute.stream().to_string().replace(' ', "") == "cfg(test)")
 }
 
-/// Up to the item's braces, or the semicolon of a declaration; the braces of `use a::{b};` are not the end.
+/// Skips an item up to its braces or its semicolon; the braces of `use a::{b};` are not the end.
 fn skip_item(trees: &mut Peekable<IntoIter>) {
     while let Some(tree) = trees.next() {
         match tree {

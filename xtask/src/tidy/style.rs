@@ -3,20 +3,20 @@
 use super::Finding;
 use super::source::tokens;
 
-/// Longer files are hard to hold in one's head; split them by question.
+/// Maximum length of a Rust file, in lines.
 const LINES_MAX: usize = 800;
 
-/// Where `unsafe` may stand, each with the reason.
-const UNSAFE_PLACES: &[(&str, &str)] = &[
-    ("slimfaas-gateway/src/agent/kernel/attach.rs", "two calls of bpf(2) that no crate offers for all our programs"),
-    ("slimfaas-gateway/src/net/socket_options.rs", "two socket options that no crate offers"),
+/// Paths in which `unsafe` is allowed, each with the reason.
+const UNSAFE_ALLOWED: &[(&str, &str)] = &[
+    ("slimfaas-gateway/crates/agent/src/bpf.rs", "two calls of bpf(2) that no crate offers for all our programs"),
+    ("slimfaas-gateway/crates/runtime/src/net/socket_options.rs", "two socket options that no crate offers"),
     ("slimfaas-ebpf/src/programs", "eBPF programs call the kernel's helpers"),
 ];
 
-/// Files whose blanks are not ours: Markdown's two-space line break, snapshots, and other tools' formats.
-const FOREIGN_BLANKS: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
+/// Files in which trailing whitespace is significant: Markdown's two-space line break, snapshots, and other tools' formats.
+const WHITESPACE_EXEMPT: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
 
-/// Tops of absolute paths that exist on one person's machine only. Without their slashes, so that this file passes.
+/// Top-level directories of machine-specific paths, without their slashes so that this file passes.
 const MACHINE_DIRS: &[&str] = &["work", "root", "home", "Users"];
 
 /// Hosts of package registries, in halves for the same reason: which mirror to ask is a machine's setting.
@@ -33,27 +33,27 @@ const REGISTRY_HOSTS: &[(&str, &str)] = &[
 
 pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
     machine_problems(file, text, findings);
-    if !FOREIGN_BLANKS.iter().any(|ending| file.ends_with(ending)) {
-        blank_problems(file, text, findings);
+    if !WHITESPACE_EXEMPT.iter().any(|ending| file.ends_with(ending)) {
+        whitespace_problems(file, text, findings);
     }
     if file.ends_with(".rs") {
         rust_problems(file, text, findings);
     }
 }
 
-/// Places that are not there.
-pub(crate) fn check_rows(files: &[String], findings: &mut Vec<Finding>) {
-    for (place, _) in UNSAFE_PLACES {
-        if !files.iter().any(|file| file.starts_with(place)) {
-            findings.push(Finding::of("xtask/src/tidy/style.rs", format!("names `{place}`, which does not exist")));
+/// Reports entries of [`UNSAFE_ALLOWED`] that do not exist.
+pub(crate) fn check_unsafe_list(files: &[String], findings: &mut Vec<Finding>) {
+    for (path, _) in UNSAFE_ALLOWED {
+        if !files.iter().any(|file| file.starts_with(path)) {
+            findings.push(Finding::of("xtask/src/tidy/style.rs", format!("names `{path}`, which does not exist")));
         }
     }
 }
 
-fn blank_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
+fn whitespace_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     for (index, line) in text.lines().enumerate() {
         if line.ends_with([' ', '\t', '\r']) {
-            findings.push(Finding::at(file, index + 1, "ends in blanks".to_owned()));
+            findings.push(Finding::at(file, index + 1, "has trailing whitespace".to_owned()));
         }
     }
     if !text.is_empty() && !text.ends_with('\n') {
@@ -64,23 +64,30 @@ fn blank_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
 fn rust_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     let lines = text.lines().count();
     if lines > LINES_MAX {
-        findings.push(Finding::of(file, format!("has {lines} lines, more than {LINES_MAX}: split it by question")));
+        findings.push(Finding::of(file, format!("has {lines} lines, more than {LINES_MAX}: split it by topic")));
     }
     if !text.starts_with("//!") && !is_test_module(file) {
         findings.push(Finding::at(file, 1, "does not start with `//!`: say what the module is".to_owned()));
     }
+    let mut is_in_comment = false;
     for (index, line) in text.lines().enumerate() {
+        let doc = ["///", "//!"].iter().find_map(|marker| line.trim_start().strip_prefix(marker));
+        let first_word = doc.filter(|_| !is_in_comment).and_then(|doc| doc.split_whitespace().next());
+        if let Some(word @ ("Of" | "What" | "Who")) = first_word {
+            findings.push(Finding::at(file, index + 1, format!("doc comment starts with {word:?}: name its subject")));
+        }
+        is_in_comment = doc.is_some_and(|doc| !doc.is_empty());
         if line.contains('\t') {
             findings.push(Finding::at(file, index + 1, "contains a tab".to_owned()));
         }
     }
-    if !UNSAFE_PLACES.iter().any(|(place, _)| file.starts_with(place)) {
+    if !UNSAFE_ALLOWED.iter().any(|(path, _)| file.starts_with(path)) {
         let found = tokens(text).into_iter().filter(|token| token.text == "unsafe");
-        findings.extend(found.map(|token| Finding::at(file, token.line, "`unsafe` outside its places".to_owned())));
+        findings.extend(found.map(|token| Finding::at(file, token.line, "`unsafe` is not allowed here".to_owned())));
     }
 }
 
-/// The name says what such a file is: the tests of the module beside it.
+/// Returns whether the file holds the tests of its parent module, and so needs no header.
 fn is_test_module(file: &str) -> bool {
     file.ends_with("/tests.rs") || file.ends_with("_tests.rs")
 }
@@ -127,7 +134,7 @@ mod tests {
         check_text("a.rs", "//! A.\n\nfn f() {}\n", &[]);
         check_text("a.rs", "fn f() {}\n", &["a.rs:1: does not start with `//!`: say what the module is"]);
         check_text("a/tests.rs", "fn f() {}\n", &[]);
-        check_text("a.rs", "//! A. \n", &["a.rs:1: ends in blanks"]);
+        check_text("a.rs", "//! A. \n", &["a.rs:1: has trailing whitespace"]);
         check_text("a.rs", "//! A.\n\tfn f() {}\n", &["a.rs:2: contains a tab"]);
         check_text("a.rs", "//! A.", &["a.rs: has no line break at its end"]);
         check_text("a.md", "two blanks break the line  \n", &[]);
@@ -135,17 +142,24 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_is_found() {
-        let fits = format!("//! A.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1));
-        check_text("a.rs", &fits, &[]);
-        check_text("a.rs", &format!("{fits}\n"), &["a.rs: has 801 lines, more than 800: split it by question"]);
+    fn doc_comments_start_with_their_subject() {
+        check_text("a.rs", "//! A.\n\n/// Offset in bytes.\n", &[]);
+        let fragment = ["//! A.\n\n///", "Of the file.\n"].join(" ");
+        check_text("a.rs", &fragment, &["a.rs:3: doc comment starts with \"Of\": name its subject"]);
     }
 
     #[test]
-    fn unsafe_has_its_places() {
+    fn a_long_file_is_found() {
+        let fits = format!("//! A.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1));
+        check_text("a.rs", &fits, &[]);
+        check_text("a.rs", &format!("{fits}\n"), &["a.rs: has 801 lines, more than 800: split it by topic"]);
+    }
+
+    #[test]
+    fn unsafe_is_allowed_only_in_listed_files() {
         let code = "//! A.\nunsafe fn f() {}\n";
-        check_text("a.rs", code, &["a.rs:2: `unsafe` outside its places"]);
-        check_text("slimfaas-gateway/src/agent/kernel/attach.rs", code, &[]);
+        check_text("a.rs", code, &["a.rs:2: `unsafe` is not allowed here"]);
+        check_text("slimfaas-gateway/crates/agent/src/bpf.rs", code, &[]);
         check_text("a.rs", "//! No unsafe.\n#![deny(unsafe_code)]\nconst A: &str = \"unsafe\";\n", &[]);
     }
 

@@ -32,7 +32,7 @@ type event struct {
 	Status  int    `json:"status"`
 }
 
-// What a request is, as far as anybody outside can know.
+// The externally observable state of a request.
 type state int
 
 const (
@@ -142,7 +142,7 @@ func operations(events []event) ([]string, map[string][]porcupine.Operation, err
 			add(e.ID, begin.Time, e.Time, operation{e.F, e.Type})
 		}
 	}
-	// What never ended: its caller or the function was asked for it until the end.
+	// Operations that never completed stay open until the end of the history.
 	for _, begin := range open {
 		last := drained - 1
 		if begin.F == "deliver" {

@@ -1,4 +1,4 @@
-//! Programs that a benchmark starts on loopback, and plain requests to them.
+//! Processes that a benchmark starts on loopback, and a minimal HTTP client for them.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,29 +11,29 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use xtask::interrupts;
 
-/// For a program to be ready, and for one response.
+/// Timeout for a process to become ready, and for one response.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-/// Poll interval for readiness and for the end of programs.
+/// Poll interval for readiness and for the end of processes.
 const POLL: Duration = Duration::from_millis(10);
-/// Between SIGTERM and SIGKILL: the gateway finishes its requests first.
+/// Delay between SIGTERM and SIGKILL, in which the gateway drains.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// A running program; dropping it ends it.
-pub(crate) struct Program {
+/// A running process; dropping it ends it.
+pub(crate) struct BenchProcess {
     name: String,
     child: Child,
     log: PathBuf,
 }
 
-impl Program {
-    /// A command for [`Program::start`]. The kernel ends the program if the benchmark dies.
-    pub(crate) fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
+impl BenchProcess {
+    /// A command for [`BenchProcess::start`]. The kernel ends the process if the benchmark dies.
+    pub(crate) fn command(binary: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "TERM"]).arg(program);
+        command.args(["--pdeathsig", "TERM"]).arg(binary);
         command
     }
 
-    /// Starts a program with its output in a log in `dir`.
+    /// Starts a process with its output in a log in `dir`.
     pub(crate) fn start(name: &str, dir: &Path, command: &mut Command) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
@@ -71,10 +71,10 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for BenchProcess {
     fn drop(&mut self) {
         let deadline = Instant::now() + GRACE_PERIOD;
-        // Both fail only if the program has ended already.
+        // Both fail only if the process has ended already.
         let _ended = kill_process(Pid::from_child(&self.child), Signal::TERM);
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(POLL);
@@ -85,10 +85,10 @@ impl Drop for Program {
 }
 
 /// Starts the function of `function.rs` as a process of its own; returns its port.
-pub(crate) fn start_function(dir: &Path) -> Result<(Program, u16)> {
+pub(crate) fn start_function(dir: &Path) -> Result<(BenchProcess, u16)> {
     let port = free_port()?;
-    let mut command = Program::command(std::env::current_exe()?);
-    let mut function = Program::start("function", dir, command.args(["function", &port.to_string()]))?;
+    let mut command = BenchProcess::command(std::env::current_exe()?);
+    let mut function = BenchProcess::start("function", dir, command.args(["function", &port.to_string()]))?;
     function.wait_until(|| Ok(TcpStream::connect(loopback(port)).is_ok()))?;
     Ok((function, port))
 }
@@ -102,14 +102,14 @@ pub(crate) fn free_port() -> Result<u16> {
     Ok(TcpListener::bind(loopback(0)).context("cannot bind a loopback port")?.local_addr()?.port())
 }
 
-pub(crate) struct PlainResponse {
+pub(crate) struct BenchResponse {
     pub(crate) status: u16,
     pub(crate) body: String,
     pub(crate) first_byte: Instant,
 }
 
 /// Sends a request without a body on a connection of its own. `headers`: complete lines.
-pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Result<PlainResponse> {
+pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Result<BenchResponse> {
     let mut stream = TcpStream::connect(loopback(port))?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -122,7 +122,7 @@ pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Res
     let text = String::from_utf8(bytes)?;
     let (head, body) = text.split_once("\r\n\r\n").context("the response has no complete head")?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("the response has no status")?;
-    Ok(PlainResponse { status, body: body.to_owned(), first_byte })
+    Ok(BenchResponse { status, body: body.to_owned(), first_byte })
 }
 
 /// The `Content-Length` of a head.

@@ -1,0 +1,81 @@
+//! `bench events`: latency of event fan-out to many subscribers, with and without one that never responds.
+
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use serde_json::{Value, json};
+use xtask::binaries::{Build, gateway_binary};
+use xtask::interrupts;
+use xtask::terminal::progress;
+
+use crate::measure::{print_table, quantile};
+use crate::process::{BenchProcess, free_port, loopback, request, start_function};
+
+/// Interval between events, and the publisher's maximum wait. Both cases use the same interval, since processes that
+/// have been idle respond more slowly.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+pub(crate) struct FanOutOptions {
+    /// Number of responsive subscribers, each a process
+    #[arg(long, default_value_t = 50)]
+    subscribers: usize,
+    /// Number of events per case
+    #[arg(long, default_value_t = 20)]
+    events: usize,
+}
+
+pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
+    let mut command = BenchProcess::command(gateway_binary(Build::Dist)?);
+    let scratch = tempfile::tempdir()?;
+    let responsive = (0..options.subscribers).map(|_| start_function(scratch.path())).collect::<Result<Vec<_>>>()?;
+    // The kernel accepts its connections, and nothing reads them.
+    let silent = TcpListener::bind(loopback(0))?;
+    let mut functions = vec![subscriber(silent.local_addr()?.port(), "hanging")];
+    functions.extend(responsive.iter().map(|(_, port)| subscriber(*port, "baseline,hanging")));
+    let port = free_port()?;
+    command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": functions }).to_string());
+    command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__DrainTimeoutSeconds", "0");
+    let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
+    gateway.wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;
+
+    let mut rows = Vec::new();
+    for (event, case) in [("baseline", "all respond"), ("hanging", "one more hangs")] {
+        progress(case);
+        let mut millis = Vec::new();
+        for _ in 0..options.events {
+            interrupts::check()?;
+            let start = Instant::now();
+            millis.extend(publish(port, event, options.subscribers)?);
+            std::thread::sleep(INTERVAL.saturating_sub(start.elapsed()));
+        }
+        let at = |part| format!("{:.2}", quantile(millis.iter().copied(), part));
+        rows.push(vec![case.to_owned(), at(0.5), at(0.99), at(1.0)]);
+    }
+    let title = format!("Delivery of {} events to {} subscribers", options.events, options.subscribers);
+    print_table(&title, &["", "p50 ms", "p99 ms", "max ms"], &rows);
+    Ok(())
+}
+
+/// Describes a function at `port` that subscribes to the comma-separated `events`.
+fn subscriber(port: u16, events: &str) -> Value {
+    json!({
+        "Name": format!("f{port}"),
+        "Url": format!("http://127.0.0.1:{port}"),
+        "Annotations": { "SlimFaas/SubscribeEvents": events },
+    })
+}
+
+/// Publishes one event and returns the latency of each successful delivery, in milliseconds.
+fn publish(port: u16, event: &str, expected: usize) -> Result<Vec<f64>> {
+    let prefer = format!("prefer: return=representation, wait={}\r\n", INTERVAL.as_secs());
+    let response = request(port, "POST", &format!("/publish-event/{event}"), &prefer)?;
+    let report: Value = serde_json::from_str(&response.body)?;
+    let deliveries = report["Deliveries"].as_array().context("the report lists no deliveries")?;
+    let delivered = deliveries.iter().filter(|delivery| delivery["Outcome"] == "delivered");
+    let millis: Vec<f64> = delivered.filter_map(|delivery| delivery["Milliseconds"].as_f64()).collect();
+    ensure!(millis.len() == expected, "expected {expected} successful deliveries: {report}");
+    Ok(millis)
+}

@@ -1,0 +1,109 @@
+//! The cluster's binaries: Debian packages, prebuilt Kubernetes and Helm, and Go modules that are built once.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use xtask::cargo::repository;
+use xtask::packages::{self, build_go, find, output};
+use xtask::terminal::progress;
+use xtask::tools;
+
+/// The Go toolchain for each [`GoBinary`]; some need a newer one than is installed.
+const GO_VERSION: &str = "go1.27.3";
+
+/// The Kubernetes components that the cluster runs.
+const KUBERNETES: &[&str] = &["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"];
+
+/// Binaries of the distribution, each with its Debian package.
+const PACKAGED: &[(&str, &str)] = &[
+    ("etcd", "etcd-server"),
+    ("containerd", "containerd"),
+    ("runc", "runc"),
+    ("nft", "nftables"),
+    ("ip", "iproute2"),
+    ("nsenter", "util-linux"),
+    ("mount", "mount"),
+];
+/// Directories of the network plugins: of Debian's package, and of the project's releases.
+const CNI_DIRS: &[&str] = &["/usr/lib/cni", "/opt/cni/bin"];
+
+pub(crate) struct Binaries {
+    pub(crate) etcd: PathBuf,
+    pub(crate) containerd: PathBuf,
+    /// The directory of the network plugins.
+    pub(crate) cni: PathBuf,
+    pub(crate) dns: PathBuf,
+    kubernetes: PathBuf,
+}
+
+impl Binaries {
+    /// Installs or builds what is missing.
+    pub(crate) fn install() -> Result<Self> {
+        let cni = || CNI_DIRS.iter().map(PathBuf::from).find(|dir| dir.join("host-local").is_file());
+        packages::install("the cluster", || {
+            let mut missing = packages::missing(PACKAGED);
+            if cni().is_none() {
+                missing.push("containernetworking-plugins");
+            }
+            missing
+        })?;
+        for name in KUBERNETES {
+            tools::prebuilt(name)?;
+        }
+        Ok(Self {
+            etcd: find("etcd").context("etcd not found")?,
+            containerd: find("containerd").context("containerd not found")?,
+            cni: cni().context("network plugins not found")?,
+            dns: tools::install_go("coredns", &repository().join("tests/cluster/coredns"), ".")?,
+            kubernetes: tools::dir()?.join("bin"),
+        })
+    }
+
+    pub(crate) fn kubernetes(&self, name: &str) -> String {
+        self.kubernetes.join(name).display().to_string()
+    }
+}
+
+/// Returns kubectl and Helm, and installs them if necessary.
+pub(crate) fn clients() -> Result<(PathBuf, PathBuf)> {
+    Ok((tools::prebuilt("kubectl")?, tools::prebuilt("helm")?))
+}
+
+/// A binary of a Go module that is built in its own directory, with the dependencies that it is released with.
+pub(crate) struct GoBinary {
+    /// The module path with its version.
+    pub(crate) module: &'static str,
+    pub(crate) package: &'static str,
+    /// The name of the binary, without a version.
+    pub(crate) name: &'static str,
+}
+
+impl GoBinary {
+    /// Builds the binary if it is missing. Returns its path and its module's directory.
+    pub(crate) fn install(&self) -> Result<(PathBuf, PathBuf)> {
+        let (_, version) = self.module.split_once('@').context("a module has a version")?;
+        let binary = tools::dir()?.join(format!("{}-{version}", self.name));
+        let mut download = Command::new("go");
+        download.args(["mod", "download", "-json", self.module]).env("GOTOOLCHAIN", GO_VERSION);
+        let module: serde_json::Value = serde_json::from_str(&output(&mut download)?)?;
+        let dir = PathBuf::from(module["Dir"].as_str().context("a downloaded module has a directory")?);
+        if !binary.is_file() {
+            let _lock = lock(&tools::dir()?.join("build.lock"))?;
+            progress(&format!("building {}: up to 20 minutes, once", binary.display()));
+            build_go(&dir, self.package, "-s -w", &binary, Some(GO_VERSION))?;
+        }
+        Ok((binary, dir))
+    }
+}
+
+/// An exclusive lock, held until it is dropped.
+pub(crate) fn lock(path: &Path) -> Result<File> {
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+    if file.try_lock().is_err() {
+        progress("waiting for another run of this command");
+        file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
+    }
+    Ok(file)
+}

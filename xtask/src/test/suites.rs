@@ -1,0 +1,95 @@
+//! Runs the black-box suites with cargo-nextest, and provides the eBPF programs and the cluster that they need.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+use xtask::cargo::{BINARY, in_repository};
+use xtask::ebpf::{self, EbpfVariant};
+use xtask::tools;
+
+use super::steps::{Step, wrap};
+use super::targets::{E2E, KERNEL};
+use super::{CLIPPY, WORKSPACE, debug_binary, linted};
+
+/// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass them.
+const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
+    | binary(loopback) & test(/smuggling|slowness|failures|visibility|streaming/)";
+
+/// Variables that lengthen tests for `--soak`.
+const SOAK: &[(&str, &str)] = &[
+    ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
+    ("SLIMFAAS_CRASH_SECONDS", "600"),
+    ("SLIMFAAS_FREEZE_CYCLES", "2000"),
+    ("SLIMFAAS_FREEZE_MINUTES", "60"),
+    ("SLIMFAAS_KAFKA_RECORDS", "100000"),
+    ("SLIMFAAS_STORM_SECONDS", "120"),
+];
+
+pub(super) struct SuiteRunner {
+    nextest: PathBuf,
+}
+
+impl SuiteRunner {
+    /// Fails if cargo-nextest is not installed.
+    pub(super) fn new() -> Result<Self> {
+        Ok(Self { nextest: tools::prebuilt("cargo-nextest")? })
+    }
+
+    /// Runs `suites` together, against `gateway` and the binaries beside it. `arguments` are passed to nextest.
+    pub(super) fn run(&self, step: &Step, gateway: &Path, suites: &[&str], arguments: &[String]) -> Result<()> {
+        let mut tests = self.nextest(gateway);
+        tests.args(suites.iter().flat_map(|suite| ["--test", suite])).args(arguments);
+        if suites.contains(&KERNEL) {
+            provide_ebpf_programs(&mut tests);
+        }
+        if suites.contains(&E2E) {
+            tests = on_a_cluster(step, &tests, &[])?;
+        }
+        step.tests(&mut tests)
+    }
+
+    /// Runs [`BOTH_PATHS`] against gateways that serve every request with hyper.
+    pub(super) fn run_without_fast_path(&self, step: &Step, gateway: &Path) -> Result<()> {
+        let mut tests = self.nextest(gateway);
+        tests.env("SLIMFAAS_DIRECT_CALLS", "false").env_remove("SLIMFAAS_STORM_SECONDS");
+        step.tests(tests.args(["--filterset", BOTH_PATHS]))
+    }
+
+    /// Runs the tests that `selection` chooses from the whole workspace, at the lengths of [`SOAK`].
+    pub(super) fn soak(&self, step: &Step, gateway: &Path, selection: &str) -> Result<()> {
+        let mut tests = self.nextest(gateway);
+        tests.args(["--profile=soak", selection]);
+        tests.envs(SOAK.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none()));
+        provide_ebpf_programs(&mut tests);
+        step.tests(&mut on_a_cluster(step, &tests, &["--soak"])?)
+    }
+
+    fn nextest(&self, gateway: &Path) -> Command {
+        let mut command = in_repository(&self.nextest);
+        command.args(["nextest", "run"]).args(CLIPPY).arg(WORKSPACE).env(BINARY, gateway);
+        command
+    }
+}
+
+/// Passes the eBPF objects to the kernel suite, or the reason why there are none. The suite then skips or fails.
+fn provide_ebpf_programs(tests: &mut Command) {
+    const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
+    if !rustix::process::geteuid().is_root() {
+        tests.env(NO_PROGRAMS, "needs root");
+        return;
+    }
+    match ebpf::build(EbpfVariant::Logging).and_then(|logging| Ok((ebpf::build(EbpfVariant::Silent)?, logging))) {
+        Ok((object, logging)) => tests.env(ebpf::OBJECT_VARIABLE, object).env(ebpf::LOGGING_OBJECT_VARIABLE, logging),
+        Err(error) => tests.env(NO_PROGRAMS, format!("{error:#}")),
+    };
+}
+
+/// Wraps `tests` in the tool of `tests/cluster`, which starts a cluster for them if none is running.
+fn on_a_cluster(step: &Step, tests: &Command, options: &[&str]) -> Result<Command> {
+    const TOOL: &str = "slimfaas-test-cluster";
+    step.check(linted(&["build", "--bin", TOOL, "--test", E2E]).arg(WORKSPACE))?;
+    let mut tool = debug_binary(TOOL);
+    tool.arg("run-tests").args(options);
+    Ok(wrap(tool, tests))
+}

@@ -1,35 +1,35 @@
-# What `slimfaas local up` runs: three functions, each a process of this machine that is started when it is called
-# and stopped when nobody calls it any more. Try, while it runs:
+# Manifest for `slimfaas local up`: three functions, each a local process that starts on a call and stops when idle.
+# While it runs, try:
 #
 #   curl localhost:30021/function/fibonacci1/hello/guillaume     starts fibonacci1, then greets
 #   curl localhost:30021/status-functions                        what runs; again after 30 s without a call
-#   curl localhost:30021/function/fibonacci2/hello/guillaume     404: private, and you are outside
+#   curl localhost:30021/function/fibonacci2/hello/guillaume     404: private, and you are an external caller
 #   curl 'localhost:30021/function/fibonacci1/call?url=http://localhost:30020/function/fibonacci2/hello/guillaume'
-#                                                                200: fibonacci1 is inside
+#                                                                200: fibonacci1 is internal
 #   curl -X POST localhost:30021/job/report -d '{"Args": ["one", "two"]}'
-#                                                                runs report, which says these words and ends
-#   curl localhost:30021/job/report                              how its runs stand; …/{id}/logs is what one has written
+#                                                                runs report, which prints these words and exits
+#   curl localhost:30021/job/report                              status of its runs; …/{id}/logs has a run's output
 schemaVersion: 1
 name: slimfaas-local
 
 cluster:
   entrypointPort: 30020
   nodeHttpPortBase: 30021
-  # Web pages of other origins cannot use the gateway, and names that do not always lead to this machine are refused:
-  # otherwise any page that you open could call your functions. Name here what may, such as your frontend's own server.
+  # Cross-origin requests and unknown host names are rejected; otherwise any web page could call your functions.
+  # List exceptions here, such as your frontend's development server.
   # allowedOrigins: ["http://localhost:5173"]
   # allowedHosts: [host.docker.internal]
 
-# Each replica is given a port of these, in the variable PORT and for {port} in its command.
+# Each replica gets a port from this range, in the variable PORT and as {port} in its command.
 processPorts:
   from: 5000
   to: 5999
 
 functions:
   fibonacci1:
-    # A list: the program and its arguments, without a shell. ${NAME} is a variable of your environment (or of a file
+    # A list: the executable and its arguments, without a shell. ${NAME} is a variable of your environment (or of a file
     # given with --env-file); SLIMFAAS_EXE is the running slimfaas itself, whose example function needs nothing
-    # installed. Put your own program here: anything that serves HTTP on the port that it is given.
+    # installed. Put your own command here: anything that serves HTTP on the port that it is given.
     command: ["${SLIMFAAS_EXE}", example-function]
     environment:
       FUNCTION_NAME: fibonacci1
@@ -50,7 +50,7 @@ functions:
     annotations:
       SlimFaas/Function: "true"
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
-      # Only for other functions; from outside it looks as if it were not there.
+      # Only other functions may call it; external callers get 404.
       SlimFaas/DefaultVisibility: Private
 
   fibonacci3:
@@ -68,7 +68,7 @@ jobs:
     command: ["${SLIMFAAS_EXE}", example-job]
     environment:
       PAUSE_MS: "1000"
-    # How often a run is tried again that fails, and how long it is shown after its end.
+    # Retries of a failed run, and retention of a finished run.
     backoffLimit: 1
     ttlSecondsAfterFinished: 60
     annotations:

@@ -1,4 +1,4 @@
-# The gateway before a function that docker-compose runs: synchronous calls and events, without scaling, jobs and queued requests.
+# The gateway in front of a function that docker-compose runs: synchronous calls and events, without scaling, jobs and queued requests.
 #   docker compose --file deploy/compose/compose.yaml up
 #   curl localhost:5000/function/fibonacci/hello/guillaume
 services:

@@ -1,7 +1,7 @@
-# Three ways to leave a function's replicas to another program; docs/scaling.md says who then decides what. Use one of them for
+# Three ways to leave a function's replicas to an external autoscaler; docs/scaling.md explains the responsibilities. Use one of them for
 # a function, and change its name.
 #
-# 1. Kubernetes, by processor use. Needs the metrics-server, and requests.cpu in the function's pods.
+# 1. Kubernetes, by CPU utilization. Needs the metrics-server, and requests.cpu in the function's pods.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata: {name: fibonacci1}
@@ -27,7 +27,7 @@ spec:
       external:
         metric: {name: slimfaas_function_wanted_replicas, selector: {matchLabels: {function: fibonacci2}}}
         target: {type: AverageValue, averageValue: "1"}
-  # The gateway's number does not fall too early.
+  # The gateway already delays scale-down.
   behavior: {scaleDown: {stabilizationWindowSeconds: 0}}
 ---
 # 3. KEDA, by the same number, also down to zero. The gateway still starts the function at once when a call comes.
@@ -38,7 +38,7 @@ spec:
   scaleTargetRef: {name: fibonacci3}
   minReplicaCount: 0
   maxReplicaCount: 10
-  # The gateway's number does not fall too early.
+  # The gateway already delays scale-down.
   cooldownPeriod: 0
   advanced: {horizontalPodAutoscalerConfig: {behavior: {scaleDown: {stabilizationWindowSeconds: 0}}}}
   triggers:

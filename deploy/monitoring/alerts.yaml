@@ -7,7 +7,7 @@ spec:
     - name: slimfaas-functions
       rules:
         - alert: SlimFaasFunctionCannotStart
-          # Over a minute, because callers give up and come back.
+          # Uses a one-minute window, because callers time out and retry.
           expr: |-
             sum by (namespace, function) (max_over_time(slimfaas_function_requests_waiting[1m])) > 0
             and max by (namespace, function) (slimfaas_autoscaler_ready_replicas) == 0
@@ -36,10 +36,10 @@ spec:
               A queued request for {{ $labels.namespace }}/{{ $labels.function }} has waited for
               {{ $value | humanizeDuration }}.
             runbook: >-
-              Check on the dashboard's page Queues that the queue is not paused and that the function starts; then
-              allow more replicas or more parallel requests.
+              Check on the dashboard's Queues page that the queue is not paused and that the function starts; then
+              allow more replicas or a higher concurrency.
         - alert: SlimFaasDeadLetters
-          # A queue without a past is new: its first dead letter counts.
+          # A new queue has no earlier sample, so its first dead letter also fires the alert.
           expr: |-
             max by (namespace, function) (slimfaas_function_dead_letters) > (
               max by (namespace, function) (slimfaas_function_dead_letters offset 15m)
@@ -51,13 +51,13 @@ spec:
               Queued requests for {{ $labels.namespace }}/{{ $labels.function }} failed for the last time; there are
               {{ $value }} dead letters.
             runbook: >-
-              The dashboard's page Queues shows the status of each attempt; correct the function, then replay or delete
+              The dashboard's Queues page shows the status of each attempt; correct the function, then replay or delete
               them.
 
     - name: slimfaas-gateways
       rules:
         - alert: SlimFaasNoLeader
-          # A leader that loses the majority goes on leading, so the voters that run count as well.
+          # A leader without a quorum still reports itself as leader, so running voters are counted too.
           expr: |-
             sum by (namespace) (slimfaas_store_leads) == 0
             or 2 * sum by (namespace) (slimfaas_store_votes) <= max by (namespace) (slimfaas_store_voters)

@@ -1,4 +1,4 @@
-# Finds nothing where there is no node agent.
+# Matches no pods unless the node agent is installed.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata: {name: slimfaas-agent, namespace: default}

@@ -1,5 +1,5 @@
-# No function: an ordinary pod of the namespace, which is inside, so that it may call what is private. Ask it to:
-# /call?url=http://… answers what that URL answers to it.
+# An ordinary pod. It is an internal caller, so it may call private functions. /call?url=http://… fetches that URL and
+# returns the response.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: caller}

@@ -36,7 +36,7 @@ spec:
             requests: {cpu: 10m, memory: 16Mi}
             limits: {memory: 64Mi}
 ---
-# A StatefulSet wants one for its pods' names; the gateway does not use it.
+# A StatefulSet needs a Service for its pods' DNS names; the gateway does not use it.
 apiVersion: v1
 kind: Service
 metadata: {name: counter}

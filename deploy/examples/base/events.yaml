@@ -1,5 +1,5 @@
-# Events without a broker: a clock publishes a CloudEvent each minute, and the function that subscribes to it is started
-# by it. Anything that can send an HTTP request can be the clock's place: a webhook, a bucket's notification, a script.
+# Events without a broker: a CronJob publishes a CloudEvent each minute, which wakes the subscriber. Any HTTP client can
+# publish: a webhook, a bucket notification, a script.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: inbox}
@@ -60,8 +60,8 @@ spec:
         metadata:
           labels: {app: minute}
         spec:
-          # Without node agents a pod is inside once its address is known, which a program as quick as this one can be
-          # ahead of: the same pod tries again.
+          # Without node agents, a pod is internal only once the gateway has seen its address. The first attempt may
+          # come too early, so the same pod retries.
           restartPolicy: OnFailure
           automountServiceAccountToken: false
           securityContext:

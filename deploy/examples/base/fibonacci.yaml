@@ -1,6 +1,6 @@
-# The functions of the original's walkthrough, with its annotations and its image: Deployments that know nothing of
-# SlimFaas. No Service is needed to call them through the gateway, and no `replicas`: it would undo the gateway's number
-# each time that the file is applied. Each runs once at first, and goes to zero when nobody calls it.
+# The functions of the SlimFaas (.NET) walkthrough, with its annotations and image. They are ordinary Deployments and
+# need no Service. `replicas` is omitted because each apply would reset the gateway's value. Each function starts with
+# one replica and scales to zero when idle.
 #
 #   fibonacci1  one request at a time
 #   fibonacci2  after fibonacci1 and mysql

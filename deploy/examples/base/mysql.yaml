@@ -1,4 +1,4 @@
-# What fibonacci2 depends on. It is no function and has no annotation: the gateway never scales it, and waits for it.
+# A dependency of fibonacci2. It is not a function: the gateway waits for it, but never scales it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: mysql}
@@ -16,7 +16,7 @@ spec:
         - name: mysql
           image: mysql:8.4
           env:
-            # An example: nobody logs in, and its data goes with the pod.
+            # For demonstration only: no client logs in, and the data is ephemeral.
             - {name: MYSQL_RANDOM_ROOT_PASSWORD, value: "yes"}
           ports:
             - {name: mysql, containerPort: 3306}

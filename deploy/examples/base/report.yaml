@@ -1,4 +1,4 @@
-# Awake before the first call of the day, and asleep sooner in the evening. Of two timeouts one always holds.
+# Wakes before the first call of the day, and has a shorter idle timeout in the evening.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: report}

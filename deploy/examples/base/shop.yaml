@@ -1,4 +1,4 @@
-# Public, except what is below /status and /headers: to callers from outside those paths do not exist.
+# Public, except what is below /status and /headers: to external callers those paths do not exist.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: shop}

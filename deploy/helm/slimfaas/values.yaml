@@ -1,5 +1,4 @@
-# What the chart installs with these values is deploy/kustomize/base. README.md explains each value; values.schema.json
-# refuses what is misspelt.
+# The defaults match deploy/kustomize/base. README.md explains each value; values.schema.json rejects unknown ones.
 
 # 1, or at least 3 where the gateway must survive the loss of a node; null: an autoscaler sets them.
 replicas: 1
@@ -8,7 +7,7 @@ image:
   repository: slimfaas
   # Empty: the chart's appVersion.
   tag: ""
-  # Empty: what Kubernetes does by itself.
+  # Empty: the Kubernetes default.
   pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
@@ -19,7 +18,7 @@ namespaces: []
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
-  # With NodePort or LoadBalancer; null: Kubernetes chooses. The original's is 30021.
+  # With NodePort or LoadBalancer; null: Kubernetes chooses. SlimFaas (.NET) uses 30021.
   nodePort: null
   annotations: {}
 
@@ -31,7 +30,7 @@ ingress:
   host: slimfaas.example.com
   # Name of a Secret with a certificate; empty: no TLS.
   tlsSecret: ""
-  # What clients use. /metrics, /health and /ready stay inside.
+  # Client routes only: /metrics, /health and /ready are not exposed.
   paths:
     - {path: /function, pathType: Prefix}
     - {path: /async-function, pathType: Prefix}
@@ -41,27 +40,27 @@ ingress:
     - {path: /status-functions, pathType: Exact}
 
 persistence:
-  # Kubernetes does not change this in a StatefulSet that exists: docs/kubernetes.md says how to.
+  # This is immutable in an existing StatefulSet; see docs/kubernetes.md#upgrade.
   enabled: false
   size: 2Gi
   # Empty: the cluster's default class.
   storageClass: ""
-  # Of the claims, when the release is removed or scaled down: Retain or Delete.
+  # PVC retention policy on uninstall and scale-down: Retain or Delete.
   whenDeleted: Retain
   whenScaled: Retain
 
 peerKey:
   # A Secret with an entry `key` of at least 32 characters. Empty: the gateways make and share `slimfaas-peer`. With one,
-  # they need no right to Secrets.
+  # they need no access to Secrets.
   existingSecret: ""
 
-# The node agent, on every node: callers are proven by the kernel, and private functions guarded (docs/identity.md). One
-# release of a cluster has it.
+# The node agent authenticates callers in the kernel and guards private functions (docs/identity.md). Enable it in only
+# one release per cluster.
 agent:
   enabled: false
   image:
     repository: slimfaas-agent
-    # Empty: the chart's appVersion. How it is pulled is said above.
+    # Empty: the chart's appVersion. The pull settings of `image` apply.
     tag: ""
   # A Secret with the entries `salt` and `current`, of 32 hexadecimal digits each. Empty: `slimfaas-identity`, made once
   # and kept by upgrades, with all its entries. Name one where manifests are rendered away from the cluster.
@@ -70,7 +69,7 @@ agent:
   # cgroups and sees its processes.
   freezing:
     enabled: false
-    # Seconds for which nothing arrives for a pod before it is frozen, and before its memory is paged out.
+    # Idle seconds before a pod is frozen, and before its memory is paged out.
     quietSeconds: 90
     pageOutSeconds: 600
   resources:
@@ -80,7 +79,7 @@ agent:
 # The Kafka connector: records of topics call functions (docs/kafka.md).
 kafka:
   enabled: false
-  # More than one share the partitions.
+  # Replicas share the partitions.
   replicas: 1
   image:
     repository: slimfaas-kafka
@@ -109,9 +108,9 @@ disruptionBudget:
   maxUnavailable: 1
 
 spread:
-  # Over nodes: ScheduleAnyway (try to) or DoNotSchedule (insist).
+  # Topology spread across nodes: ScheduleAnyway (preferred) or DoNotSchedule (required).
   nodes: ScheduleAnyway
-  # Over zones; empty: do not look at zones.
+  # Topology spread across zones; empty disables it.
   zones: ""
 
 serviceAccount:
@@ -120,7 +119,7 @@ serviceAccount:
 # For the Prometheus operator, whose resource kinds must be there: scraping, alerts, and a Grafana dashboard.
 monitoring:
   enabled: false
-  # Those that your Prometheus selects.
+  # Labels that your Prometheus selects.
   labels: {}
 
 podAnnotations: {}

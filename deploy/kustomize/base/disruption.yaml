@@ -4,7 +4,7 @@ kind: PodDisruptionBudget
 metadata: {name: slimfaas}
 spec:
   maxUnavailable: 1
-  # A pod that is not ready serves nobody, and must not hold up a drain.
+  # An unready pod serves no traffic and must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: slimfaas}

@@ -1,10 +1,10 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: slimfaas}
-# Only for pods that ask for it, as the gateway's do.
+# Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---
-# Exactly what the gateway uses (docs/kubernetes.md says what for); a test compares it with what the API server saw.
+# Minimal permissions (see docs/kubernetes.md#rbac); a test compares them with the gateway's API requests.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: slimfaas}
@@ -40,8 +40,8 @@ rules:
     resources: [leases]
     resourceNames: [slimfaas]
     verbs: [get, update]
-  # The key that gateways share: the first one makes it. A right to create cannot be bound to a name; it lets nobody read
-  # other Secrets, and whoever may create Jobs could do more.
+  # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access
+  # to other Secrets, and grants less than creating Jobs does.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]

@@ -1,4 +1,4 @@
-# What callers call: HTTP/1.1, and HTTP/2 in clear text, on the same port.
+# Client traffic: HTTP/1.1 and cleartext HTTP/2 (h2c) on the same port.
 apiVersion: v1
 kind: Service
 metadata: {name: slimfaas}
@@ -7,7 +7,7 @@ spec:
   ports:
     - {name: http, port: 5000, targetPort: http}
 ---
-# The dashboard is for people who operate the cluster, so it stays inside whatever becomes of the Service above:
+# The dashboard is for operators, so it stays ClusterIP regardless of the Service above:
 # kubectl port-forward service/slimfaas-dashboard 5001
 apiVersion: v1
 kind: Service
@@ -17,7 +17,7 @@ spec:
   ports:
     - {name: dashboard, port: 5001, targetPort: dashboard}
 ---
-# Nodes of the gateway reach each other by it, also before they are ready.
+# Headless Service for peer traffic, including pods that are not ready yet.
 apiVersion: v1
 kind: Service
 metadata: {name: slimfaas-peers}

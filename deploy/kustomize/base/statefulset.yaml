@@ -4,7 +4,7 @@ metadata: {name: slimfaas}
 spec:
   replicas: 1
   serviceName: slimfaas-peers
-  # All at once at first; updates are one by one all the same.
+  # Pods start in parallel; updates still replace them one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: slimfaas}
@@ -14,10 +14,10 @@ spec:
     spec:
       serviceAccountName: slimfaas
       automountServiceAccountToken: true
-      # The names of other Services are no options of the gateway.
+      # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
-      # Longer than the gateway takes to leave: 5 seconds until everybody knows, 30 for running requests, 15 to hand over
-      # large bodies of queued requests, and some for the store.
+      # Must exceed the shutdown time: 5 s of drain delay, 30 s for requests in flight, 15 s to transfer body files, and
+      # the shutdown of the store.
       terminationGracePeriodSeconds: 75
       securityContext:
         runAsNonRoot: true
@@ -52,14 +52,14 @@ spec:
           livenessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 10
-            # A busy node is no reason to cut running requests.
+            # Tolerates a busy node, because a restart would abort requests in flight.
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
-            # No limit of CPU: with one, a burst waits though the node has time to spare.
+            # No CPU limit: it would throttle bursts even when the node has spare CPU.
             requests: {cpu: 100m, memory: 76Mi}
             limits: {memory: 256Mi}
           volumeMounts:
@@ -68,6 +68,6 @@ spec:
       volumes:
         - name: data
           emptyDir: {}
-        # With its entry `token` people administer functions, queues and jobs, with `viewer-token` they only look. Not needed.
+        # Optional. The entry `token` grants admin access, and `viewer-token` read-only access.
         - name: admin-token
           secret: {secretName: slimfaas-admin, optional: true}

@@ -1,4 +1,4 @@
-{{/* What selects the gateway's pods. There is one gateway in a namespace, so the release's name has no part in it. */}}
+{{/* Selector labels of the gateway. There is one gateway in a namespace, so they omit the release name. */}}
 {{- define "slimfaas.selector" -}}
 app.kubernetes.io/name: slimfaas
 {{- end }}
@@ -17,7 +17,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
-{{/* What the gateway does in every namespace that it serves. */}}
+{{/* RBAC rules of the gateway in every namespace that it serves. */}}
 {{- define "slimfaas.rules" -}}
 - apiGroups: [apps]
   resources: [deployments, statefulsets]

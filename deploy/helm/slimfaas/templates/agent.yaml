@@ -5,8 +5,8 @@ metadata:
   {{- include "slimfaas.agentMetadata" . | nindent 2 }}
 automountServiceAccountToken: false
 ---
-# Whose each pod of the agent's node is, whatever its namespace. RBAC cannot say "of its node"; the agent asks for no
-# others.
+# The agent maps the pods on its node to workloads, in all namespaces. RBAC cannot restrict access to one node; the
+# agent requests only its own node's pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -35,7 +35,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/component: agent}
   updateStrategy:
-    # What is pinned goes on while one agent makes room for the next.
+    # Pinned eBPF programs stay active while an agent is replaced.
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -54,10 +54,10 @@ spec:
       securityContext:
         seccompProfile: {type: RuntimeDefault}
       {{- if .Values.agent.freezing.enabled }}
-      # To see who keeps connections to a pod open, and signals that wait for frozen processes.
+      # Lets the agent see open connections to a pod, and pending signals of frozen processes.
       hostPID: true
       {{- end }}
-      # On every node: a pod of a node without it is outside.
+      # Runs on every node: pods on a node without an agent count as external.
       tolerations: [{operator: Exists}]
       containers:
         - name: agent
@@ -84,7 +84,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           securityContext:
-            # Granted capabilities reach another user than root only as ambient ones, which Kubernetes cannot grant.
+            # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -134,7 +134,7 @@ spec:
           hostPath: {path: /sys/fs/bpf, type: Directory}
         - name: identity
           secret: {secretName: {{ include "slimfaas.identitySecret" . }}}
-        # The gateways make it, unless the values name another.
+        # The gateways create this Secret, unless the values name another.
         - name: peer-key
           secret: {secretName: {{ include "slimfaas.peerSecret" . }}}
 {{- if not .Values.agent.existingSecret }}
@@ -147,8 +147,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "slimfaas.labels" . | nindent 4 }}
 type: Opaque
-# Made once: an upgrade keeps what it finds. With another salt nobody would know anybody; and a change of the key goes
-# by further entries.
+# Generated once and kept by upgrades: a new salt would invalidate all identities, and key rotation adds entries.
 {{- with $found.data }}
 data: {{- toYaml . | nindent 2 }}
 {{- else }}

@@ -6,7 +6,7 @@ metadata:
   {{- include "slimfaas.metadata" $ | nindent 2 }}
 spec:
   maxUnavailable: {{ .maxUnavailable }}
-  # A pod that is not ready serves nobody, and must not hold up a drain.
+  # An unready pod serves no traffic and must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "slimfaas.selector" $ | nindent 6 }}

@@ -14,7 +14,7 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9090"}
     spec:
       automountServiceAccountToken: false
-      # The names of other Services are no options of the connector.
+      # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:

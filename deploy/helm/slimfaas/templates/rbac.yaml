@@ -5,10 +5,10 @@ metadata:
   {{- with .Values.serviceAccount.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-# Only for pods that ask for it, as the gateway's do.
+# Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---
-# Exactly what the gateway uses.
+# Minimal permissions of the gateway.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -23,8 +23,8 @@ rules:
     resourceNames: [slimfaas]
     verbs: [get, update]
   {{- if not .Values.peerKey.existingSecret }}
-  # The key that gateways share: the first one makes it. A right to create cannot be bound to a name; it lets nobody read
-  # other Secrets, and whoever may create Jobs could do more.
+  # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access
+  # to other Secrets, and grants less than creating Jobs does.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
@@ -46,7 +46,7 @@ subjects:
 {{- fail (printf "namespaces: %s is the gateway's own namespace, which is served already" .) }}
 {{- end }}
 ---
-# As in the gateway's own namespace, without the Lease, of which there is only one. The gateway's namespace is part of
+# The same rules as in the gateway's own namespace, except for the Lease. The gateway's namespace is part of
 # the name, so that several gateways may serve this one.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -21,7 +21,7 @@ spec:
       nodePort: {{ int . }}
       {{- end }}
 ---
-# The dashboard is for people who operate the cluster, so it stays inside whatever the type of the Service above.
+# The dashboard is for operators, so it stays ClusterIP regardless of the type of the Service above.
 apiVersion: v1
 kind: Service
 metadata:
@@ -33,7 +33,7 @@ spec:
   ports:
     - {name: dashboard, port: 5001, targetPort: dashboard}
 ---
-# Nodes of the gateway reach each other by it, also before they are ready.
+# Headless Service for peer traffic, including pods that are not ready yet.
 apiVersion: v1
 kind: Service
 metadata:

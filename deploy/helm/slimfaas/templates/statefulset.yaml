@@ -7,7 +7,7 @@ spec:
   replicas: {{ . }}
   {{- end }}
   serviceName: slimfaas-peers
-  # All at once at first; updates are one by one all the same.
+  # Pods start in parallel; updates still replace them one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "slimfaas.selector" . | nindent 6 }}
@@ -24,7 +24,7 @@ spec:
     spec:
       serviceAccountName: slimfaas
       automountServiceAccountToken: true
-      # The names of other Services are no options of the gateway.
+      # Keeps Service environment variables from being read as options.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- with .Values.image.pullSecrets }}
@@ -57,7 +57,7 @@ spec:
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: {{ .Values.spread.nodes }}
           {{- if eq .Values.spread.nodes "DoNotSchedule" }}
-          # A node that takes no pods is not one to spread over.
+          # Excludes unschedulable nodes from the spread.
           nodeTaintsPolicy: Honor
           {{- end }}
           labelSelector:
@@ -105,7 +105,7 @@ spec:
           livenessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 10
-            # A busy node is no reason to cut running requests.
+            # Tolerates a busy node, because a restart would abort requests in flight.
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
@@ -130,11 +130,11 @@ spec:
         - name: peer-key
           secret: {secretName: {{ . | quote }}}
         {{- end }}
-        # With its entry `token` people administer functions, queues and jobs, with `viewer-token` they only look. Not needed.
+        # Optional. The entry `token` grants admin access, and `viewer-token` read-only access.
         - name: admin-token
           secret: {secretName: slimfaas-admin, optional: true}
         {{- if .Values.agent.enabled }}
-        # The keys of tags are the agents' alone.
+        # Only agents get the tag signing keys.
         - name: identity
           secret: {secretName: {{ include "slimfaas.identitySecret" . }}, items: [{key: salt, path: salt}]}
         {{- end }}

@@ -3,8 +3,8 @@ kind: ServiceAccount
 metadata: {name: slimfaas-agent, namespace: default}
 automountServiceAccountToken: false
 ---
-# Whose each pod of the agent's node is, whatever its namespace. RBAC cannot say "of its node"; the agent asks for no
-# others.
+# The agent maps the pods on its node to workloads, in all namespaces. RBAC cannot restrict access to one node; the
+# agent requests only its own node's pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: slimfaas-agent}
@@ -28,7 +28,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/component: agent}
   updateStrategy:
-    # What is pinned goes on while one agent makes room for the next.
+    # Pinned eBPF programs stay active while an agent is replaced.
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -40,7 +40,7 @@ spec:
       priorityClassName: system-node-critical
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-      # On every node: a pod of a node without it is outside.
+      # Runs on every node: pods on a node without an agent count as external.
       tolerations: [{operator: Exists}]
       containers:
         - name: agent
@@ -59,7 +59,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           securityContext:
-            # Granted capabilities reach another user than root only as ambient ones, which Kubernetes cannot grant.
+            # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -81,6 +81,6 @@ spec:
           hostPath: {path: /sys/fs/bpf, type: Directory}
         - name: identity
           secret: {secretName: slimfaas-identity}
-        # The gateways make it.
+        # The gateways create this Secret.
         - name: peer-key
           secret: {secretName: slimfaas-peer}

@@ -1,4 +1,4 @@
-# The node agent: callers are proven by the kernel, and private functions guarded (docs/identity.md). Make the Secret
+# The node agent: callers are authenticated by the kernel, and private functions guarded (docs/identity.md). Make the Secret
 # `slimfaas-identity` first. Without this component there is no agent, and callers are known by
 # their pod's address.
 apiVersion: kustomize.config.k8s.io/v1alpha1
@@ -13,7 +13,7 @@ patches:
       - op: add
         path: /spec/template/spec/containers/0/volumeMounts/-
         value: {name: identity, mountPath: /etc/slimfaas/identity, readOnly: true}
-      # The keys of tags are the agents' alone.
+      # Only agents get the tag signing keys.
       - op: add
         path: /spec/template/spec/volumes/-
         value: {name: identity, secret: {secretName: slimfaas-identity, items: [{key: salt, path: salt}]}}

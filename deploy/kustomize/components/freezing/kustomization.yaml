@@ -10,13 +10,13 @@ patches:
       spec:
         template:
           spec:
-            # To see who keeps connections to a pod open, and signals that wait for frozen processes.
+            # Lets the agent see open connections to a pod, and pending signals of frozen processes.
             hostPID: true
             containers:
               - name: agent
                 env:
                   - {name: SLIMFAAS_WATCHDOG, value: /run/slimfaas}
-                  # For which nothing arrives for a pod before it is frozen, and before its memory is paged out.
+                  # Idle seconds before a pod is frozen, and before its memory is paged out.
                   - {name: SLIMFAAS_FREEZE_QUIET_SECONDS, value: "90"}
                   - {name: SLIMFAAS_PAGE_OUT_SECONDS, value: "600"}
                 volumeMounts:

@@ -12,7 +12,7 @@ patches:
           - maxSkew: 1
             topologyKey: kubernetes.io/hostname
             whenUnsatisfiable: DoNotSchedule
-            # A node that takes no pods is not one to spread over.
+            # Excludes unschedulable nodes from the spread.
             nodeTaintsPolicy: Honor
             labelSelector: {matchLabels: {app.kubernetes.io/name: slimfaas}}
           - maxSkew: 1

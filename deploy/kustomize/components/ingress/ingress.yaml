@@ -15,7 +15,7 @@ spec:
   rules:
     - host: slimfaas.example.com
       http:
-        # What clients use. /metrics, /health and /ready stay inside.
+        # Client routes only: /metrics, /health and /ready are not exposed.
         paths:
           - {path: /function, pathType: Prefix, backend: &gateway {service: {name: slimfaas, port: {name: http}}}}
           - {path: /async-function, pathType: Prefix, backend: *gateway}

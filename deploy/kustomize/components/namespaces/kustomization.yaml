@@ -11,7 +11,7 @@ patches:
         path: /spec/template/spec/containers/0/env/-
         value: {name: SlimFaas__Namespaces, value: functions}
 replacements:
-  # The account is wherever the gateway is.
+  # The ServiceAccount is in the gateway's namespace.
   - source: {kind: ServiceAccount, name: slimfaas, fieldPath: metadata.namespace}
     targets:
       - select: {kind: RoleBinding, name: slimfaas-functions}

@@ -8,7 +8,7 @@ patches:
       kind: StatefulSet
       metadata: {name: slimfaas}
       spec:
-        # A gateway that comes back finds what it left.
+        # Keeps the data for a gateway that is recreated.
         persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
         volumeClaimTemplates:
           - metadata: {name: data}

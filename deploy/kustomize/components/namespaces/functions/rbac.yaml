@@ -1,4 +1,4 @@
-# As in the gateway's own namespace, without the Lease, of which there is only one.
+# The same rules as in the gateway's own namespace, except for the Lease.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: slimfaas-functions}
@@ -33,5 +33,5 @@ kind: RoleBinding
 metadata: {name: slimfaas-functions}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-functions}
 subjects:
-  # Where the gateway runs: the component puts that here.
+  # The component replaces this with the gateway's namespace.
   - {kind: ServiceAccount, name: slimfaas, namespace: default}

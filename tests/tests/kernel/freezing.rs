@@ -278,7 +278,7 @@ fn nothing_stays_frozen_without_an_agent() {
         watchdog.kill()?;
         agent.kill()?;
         agent = freezing.start_agent()?;
-        ensure!(!freezing.is_frozen(), "the new agent has not thawed it");
+        freezing.wait("the new agent thaws it", |freezing| Ok(!freezing.is_frozen()))?;
         let _watchdog = freezing.start_watchdog()?;
         freezing.wait_frozen()?;
         agent.terminate(TIMEOUT)?;

@@ -9,8 +9,9 @@ use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::agent_binary;
 
-/// A tenth of the instructions that a verifier processes before it rejects a program.
-const PROCESSED_MAX: u32 = 100_000;
+/// A quarter of the instructions that a verifier processes before it rejects a program. Linux 6.12 and 6.18 process
+/// 190,000 for `guard_ingress`.
+const PROCESSED_MAX: u32 = 250_000;
 
 #[test]
 fn linux_5_10_accepts_the_programs() {

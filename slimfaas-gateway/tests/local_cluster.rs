@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -343,6 +343,8 @@ async fn identifies_callers_of_loopback_connections() {
             let accept = tokio::task::spawn_blocking(move || (listener.accept().unwrap(), listener));
             let ((mut stream, peer), listener) = accept.await.unwrap();
             assert_eq!(callers.identify(peer, stream.local_addr().unwrap()).await, pod);
+            // A client rejects a response that precedes its request.
+            assert!(BufReader::new(&stream).lines().any(|line| line.unwrap().is_empty()));
             stream.write_all(b"HTTP/1.1 418 Teapot\r\ncontent-length: 0\r\n\r\n").unwrap();
             // The test itself is not a process of the cluster.
             let own = std::net::TcpStream::connect(&url).unwrap();

@@ -57,8 +57,8 @@ pub struct Tick(pub u64);
 
 /// The first instant that this process converted to a tick.
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
-/// The tick of [`ORIGIN`]: 30 days, in milliseconds.
-const FIRST: u64 = 30 * 24 * 3600 * 1000;
+/// Time from tick zero to [`ORIGIN`].
+const FIRST: Duration = Duration::from_hours(30 * 24);
 
 impl Tick {
     /// Marks an event that has not happened. Sorts before all other ticks.
@@ -67,8 +67,9 @@ impl Tick {
     /// Converts an instant without reading the clock.
     pub fn of(instant: Instant) -> Self {
         let origin = *ORIGIN.get_or_init(|| instant);
-        let millis = instant.saturating_duration_since(origin).as_millis();
-        Self(u64::try_from(millis).unwrap_or(u64::MAX).saturating_add(FIRST))
+        // Another thread may have read the clock earlier, and convert it later.
+        let since_zero = (instant + FIRST).saturating_duration_since(origin);
+        Self(u64::try_from(since_zero.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Time from `self` to `later`; zero when `later` is not later.
@@ -82,5 +83,17 @@ impl std::ops::Add<Duration> for Tick {
 
     fn add(self, rhs: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(rhs.as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_keep_distances_across_the_origin() {
+        Tick::of(now());
+        let (earlier, distance) = (*ORIGIN.get().unwrap() - Duration::from_micros(1500), Duration::from_secs(2));
+        assert_eq!(Tick::of(earlier).until(Tick::of(earlier + distance)), distance);
     }
 }

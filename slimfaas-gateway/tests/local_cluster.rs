@@ -427,7 +427,7 @@ fn replica_ends_with_the_gateway() {
     let script = "\"$0\" local-child $$ sleep 300 & echo $!; wait";
     let mut gateway = Command::new("/bin/sh").args(["-c", script, SLIMFAAS]).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
-    std::io::BufRead::read_line(&mut std::io::BufReader::new(gateway.stdout.take().unwrap()), &mut line).unwrap();
+    BufReader::new(gateway.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let pid: i32 = line.trim().parse().unwrap();
     let name = format!("/proc/{pid}/comm");
     let reached = |wanted: &dyn Fn(Option<String>) -> bool| {

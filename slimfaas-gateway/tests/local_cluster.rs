@@ -45,9 +45,10 @@ impl Drop for Running {
     }
 }
 
-/// The first port of a test; differs between tests and between concurrent runs.
+/// The first port of a test; differs between tests and between concurrent runs. All are below the manifest's
+/// default ports for gateways.
 fn ports(test: u16) -> u16 {
-    let run = u16::try_from(std::process::id() % 60).expect("less than 60");
+    let run = u16::try_from(std::process::id() % 50).expect("less than 50");
     20_000 + run * 200 + test * 10
 }
 

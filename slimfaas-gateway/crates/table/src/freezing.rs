@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::freeze::{FreezeState, FrozenPods, MayFreeze, REPORT_GRACE};
-use slimfaas_runtime::clock::Tick;
+use slimfaas_runtime::clock::{self, Tick};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -24,6 +24,8 @@ const NO: u8 = MayFreeze::No as u8;
 pub struct Freezing {
     /// A [`MayFreeze`]. Only the scaler changes it.
     may_freeze: AtomicU8,
+    /// The [`Tick`] at which `may_freeze` last changed.
+    decided_at: AtomicU64,
     changed: Notify,
     pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
     /// Pods without a report, and since when.
@@ -33,12 +35,22 @@ pub struct Freezing {
 struct FreezeReport {
     at: Tick,
     state: FreezeState,
+    /// End of the last freeze, unless a response has shown it.
+    thawed_at: Tick,
+}
+
+impl FreezeReport {
+    fn set(&mut self, state: FreezeState, now: Tick) {
+        if std::mem::replace(&mut self.state, state).is_frozen() && !self.state.is_frozen() {
+            self.thawed_at = now;
+        }
+    }
 }
 
 impl Freezing {
     /// Returns the scaler's current decision.
     pub fn may_freeze(&self) -> MayFreeze {
-        match self.may_freeze.load(Ordering::Relaxed) {
+        match self.may_freeze.load(Ordering::Acquire) {
             KEEP => MayFreeze::Keep,
             NO => MayFreeze::No,
             _ => MayFreeze::Yes,
@@ -47,9 +59,12 @@ impl Freezing {
 
     /// Sets the scaler's decision, and notifies waiters if it changed.
     pub fn allow(&self, may_freeze: MayFreeze) {
-        if self.may_freeze.swap(may_freeze as u8, Ordering::Relaxed) == may_freeze as u8 {
+        if self.may_freeze() == may_freeze {
             return;
         }
+        let now = Tick::of(clock::now());
+        self.decided_at.store(now.0, Ordering::Relaxed);
+        self.may_freeze.store(may_freeze as u8, Ordering::Release);
         self.changed.notify_waiters();
         if may_freeze == MayFreeze::No {
             // The pods are being thawed; their agents confirm that shortly.
@@ -57,7 +72,7 @@ impl Freezing {
                 .lock()
                 .values_mut()
                 .filter(|pod| pod.state.is_frozen())
-                .for_each(|pod| pod.state = FreezeState::Awake);
+                .for_each(|pod| pod.set(FreezeState::Awake, now));
         }
     }
 
@@ -71,22 +86,30 @@ impl Freezing {
         let mut pods = self.pods.lock();
         pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
         let is_new = pods.get(pod).is_none_or(|known| known.state != state);
-        pods.insert(pod.into(), FreezeReport { at: now, state });
+        let first = FreezeReport { at: now, state: FreezeState::Awake, thawed_at: Tick::NEVER };
+        let report = pods.entry(pod.into()).or_insert(first);
+        report.at = now;
+        report.set(state, now);
         is_new
     }
 
-    /// Returns whether the next call thaws this pod. Costs one load of an atomic while the function is in use.
-    pub fn is_frozen(&self, pod: &str, now: Tick) -> bool {
-        let holds = |reported: &FreezeReport| reported.state.is_frozen() && reported.at.until(now) < REPORT_TTL;
-        self.may_freeze() != MayFreeze::No && self.pods.lock().get(pod).is_some_and(holds)
+    /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has reacted to the call
+    /// already. Takes no lock while the function is in use.
+    pub fn is_frozen(&self, pod: &str, at: Tick) -> bool {
+        let holds = |reported: &FreezeReport| {
+            reported.state.is_frozen() && reported.at.until(at) < REPORT_TTL || reported.thawed_at >= at
+        };
+        let was_allowed = self.may_freeze() != MayFreeze::No || self.decided_at.load(Ordering::Relaxed) >= at.0;
+        was_allowed && self.pods.lock().get(pod).is_some_and(holds)
     }
 
     /// Marks a pod that has responded as thawed, ahead of its agent's report.
     pub fn thawed(&self, pod: &str) {
-        if let Some(reported) = self.pods.lock().get_mut(pod)
-            && reported.state.is_frozen()
-        {
-            reported.state = FreezeState::Awake;
+        if let Some(reported) = self.pods.lock().get_mut(pod) {
+            reported.thawed_at = Tick::NEVER;
+            if reported.state.is_frozen() {
+                reported.state = FreezeState::Awake;
+            }
         }
     }
 
@@ -120,6 +143,18 @@ mod tests {
 
     fn pod(name: &str) -> Pod {
         Pod { name: name.into(), address: None, base_path: None, state: PodState::Ready, message: None }
+    }
+
+    #[test]
+    fn a_call_finds_its_pod_frozen_although_the_scaler_reacts_first() {
+        let (freezing, arrived) = (Freezing::default(), Tick::of(clock::now()));
+        freezing.allow(MayFreeze::Yes);
+        freezing.report("a", FreezeState::Frozen, arrived);
+        freezing.allow(MayFreeze::No);
+        assert!(freezing.is_frozen("a", arrived));
+        assert!(!freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)), "a later call");
+        freezing.thawed("a");
+        assert!(!freezing.is_frozen("a", arrived));
     }
 
     #[test]

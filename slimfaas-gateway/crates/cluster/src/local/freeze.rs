@@ -35,8 +35,8 @@ pub(super) async fn while_unused<W: Future<Output = Infallible>>(
                 return watch().await;
             }
         }
-        let stopped = Stopped::new(process);
         report(cluster, replica, FreezeState::Frozen);
+        let stopped = Stopped::new(process);
         used(cluster, replica, port).await;
         drop(stopped);
         report(cluster, replica, FreezeState::Awake);

@@ -66,8 +66,12 @@ fn autobahn() -> Result<()> {
         [("direct", format!("ws://{}/", echo.address)), ("gateway", format!("ws://{}/function/f/", gateway.address))];
     let mut verdicts = websocket::check(&wstest, &servers, WEBSOCKET_CASES)?;
     for _ in 0..RERUNS_MAX {
-        // A case that fails without the gateway has timed out. One that fails only with it is never rerun.
-        let failed = verdicts["direct"].iter().filter(|(_, verdict)| !verdict.is_pass());
+        // A case that fails without the gateway has timed out, and whether one passes as "OK" or "NON-STRICT" can
+        // depend on how many frames the function reads at once. A case that fails only with the gateway is never rerun.
+        let failed = verdicts["direct"].iter().filter(|(case, direct)| {
+            let through = verdicts["gateway"].get(*case);
+            !direct.is_pass() || through.is_some_and(|through| through.is_pass() && through != *direct)
+        });
         let failed: Vec<&str> = failed.map(|(case, _)| case.as_str()).collect();
         if failed.is_empty() {
             break;

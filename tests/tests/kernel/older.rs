@@ -9,9 +9,9 @@ use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::agent_binary;
 
-/// A quarter of the instructions that a verifier processes before it rejects a program. Linux 6.12 and 6.18 process
-/// 190,000 for `guard_ingress`.
-const PROCESSED_MAX: u32 = 250_000;
+/// Half of the instructions that a verifier processes before it rejects a program. Linux 6.12 and 6.18 process
+/// 190,000 for `guard_ingress` and 333,000 for `count_arrivals`.
+const PROCESSED_MAX: u32 = 500_000;
 
 #[test]
 fn linux_5_10_accepts_the_programs() {

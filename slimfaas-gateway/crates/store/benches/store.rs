@@ -23,7 +23,8 @@ use slimfaas_runtime::clock;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
-use slimfaas_store::{DiskWriter, Effect, Effects, LOG_BYTES, Store, StoreOptions};
+use slimfaas_store::volume::Volume;
+use slimfaas_store::{Effect, Effects, Storage, Store, StoreOptions};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -69,17 +70,11 @@ async fn cluster(dir: &Path, count: u16) -> Result<Cluster> {
         let dir = dir.join(&*peer.name);
         std::fs::create_dir_all(&dir)?;
         let options = StoreOptions {
-            name: Arc::clone(&peer.name),
-            dir,
-            backend: None,
-            writer: DiskWriter::Thread,
             transport: Arc::new(Port(Arc::clone(&net))),
             peers: listed.subscribe(),
-            desired: watch::Sender::default().subscribe(),
-            bootstrap_after: Duration::ZERO,
-            log_bytes: LOG_BYTES,
+            ..StoreOptions::alone(&peer.name, Storage::Volume(Volume::at(dir)))
         };
-        let (store, running, effects) = Store::open(options).await?;
+        let (store, running, effects) = Store::new(options)?;
         net.0.lock().map_err(|_poisoned| "a thread panicked")?.insert(peer.address, store.clone());
         cluster._tasks.spawn(running.run(std::future::pending()));
         cluster.stores.push(store);
@@ -259,7 +254,7 @@ async fn million(dir: &Path) -> Result<()> {
     let (rate, times) = load(&cluster.stores, 1, Duration::from_secs(3), &next).await?;
     line(&mut out, "one caller at the end", Some(rate), &times)?;
     let size = |file: &str| std::fs::metadata(dir.join("million/node-1").join(file)).map(|file| file.len());
-    let size = (size("store.redb")? + size("store.log")?) >> 20;
+    let size = (size("store.redb")? + size("log.redb")?) >> 20;
     writeln!(out, "\nfile: {size} MiB; resident: {} MiB", resident()?)?;
     let began = clock::now();
     let function = FunctionId::new("default", "fibonacci");

@@ -11,6 +11,10 @@
 //! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the
 //! bodies that it lacks, and removes files without a request that are older than a quarter of an hour: a body is older
 //! than its request. Before that it waits until its state includes everything that the cluster acknowledged.
+//! A node that may have missed bodies fetches them at once, and reports the problem `catching_up` meanwhile.
+//!
+//! **Space** (`dir`). Complete and incomplete files share a quota, which is charged before each write, whether the
+//! data comes from a client or a peer.
 //!
 //! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether the request was
 //! stored, the body is left to the sweep. Incomplete files have a suffix, and are removed at the next start. A full or
@@ -18,12 +22,13 @@
 
 mod dir;
 mod fetch;
+mod hold;
 mod maintenance;
 mod serve;
 mod upload;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,24 +47,32 @@ use tokio::task::JoinSet;
 
 use self::dir::Directory;
 pub use self::fetch::Missing;
+pub(crate) use self::hold::BodyHold;
+use self::hold::HeldBodies;
 use self::serve::{BodyReads, BodyWrites, IncomingBody};
 pub use self::upload::{StoredBody, Upload, UploadError};
-use crate::Store;
+use crate::{Store, StoreError};
 
 /// Maximum number of concurrent uploads on one node. Each takes about a megabyte of memory.
 const UPLOADS_MAX: usize = 64;
 
+/// Maximum number of threads that wait for the disk.
+const THREADS_MAX: usize = 16;
+
+/// Number of released bodies that are remembered, to recognize transfers that the release has overtaken.
+const RELEASED_KEPT: usize = 4096;
+
 /// Maximum wait at shutdown for uploads to answer their clients.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Options of [`Bodies::open`].
+/// Options of [`Bodies::new`].
 pub struct BodiesOptions {
     /// Name of this node in the list of peers.
     pub name: Arc<str>,
     /// Directory of the body files, exclusive to this process. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Bytes of the disk that bodies leave free.
-    pub reserve: u64,
+    /// Limit of complete and incomplete files in bytes: twice the bytes of the queue.
+    pub quota: u64,
     /// Store whose queued requests own the bodies.
     pub store: Store,
     /// RPC client for the peers; `None` if there are no peers.
@@ -98,28 +111,18 @@ struct BodiesShared {
     settled: Notify,
     /// Signals that there may be bodies to fetch.
     incomplete: Notify,
-    /// Free bytes of the disk for bodies, as last measured.
-    room: AtomicU64,
+    /// Most recently released bodies, newest first.
+    released: Mutex<VecDeque<RequestId>>,
+    held: Mutex<HeldBodies>,
+    /// Permits for blocking threads, which a hanging disk does not give back.
+    threads: Arc<Semaphore>,
     stats: BodyStats,
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Bodies {
-    /// Starts fetching missing bodies now, without waiting for the next maintenance run.
-    pub(crate) fn request_repair(&self) {
-        self.0.incomplete.notify_one();
-    }
-}
-
-impl Bodies {
-    /// Opens the directory, and removes a former process's incomplete files. Blocks.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the directory cannot be created, read or cleaned up.
-    pub fn open(options: BodiesOptions) -> io::Result<(Self, BodiesWorker)> {
-        let dir = Arc::new(Directory::open(options.dir, options.reserve)?);
-        let room = AtomicU64::new(dir.room()?);
+    /// Creates the handle and its worker, without touching the disk.
+    pub fn new(options: BodiesOptions) -> (Self, BodiesWorker) {
+        let dir = Arc::new(Directory::new(options.dir, options.quota));
         let (uploads, uploads_out) = mpsc::unbounded_channel();
         let (releases, releases_out) = mpsc::unbounded_channel();
         let shared = Arc::new(BodiesShared {
@@ -135,10 +138,12 @@ impl Bodies {
             fetching: Mutex::default(),
             settled: Notify::new(),
             incomplete: Notify::new(),
-            room,
+            released: Mutex::default(),
+            held: Mutex::default(),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
             stats: BodyStats::default(),
         });
-        Ok((Self(Arc::clone(&shared)), BodiesWorker { shared, uploads: uploads_out, releases: releases_out }))
+        (Self(Arc::clone(&shared)), BodiesWorker { shared, uploads: uploads_out, releases: releases_out })
     }
 
     /// Returns the service for [`slimfaas_peer::CallKind::BodyWrite`].
@@ -149,11 +154,6 @@ impl Bodies {
     /// Returns the service for [`slimfaas_peer::CallKind::BodyRead`].
     pub fn reads(&self) -> Arc<dyn PeerService> {
         Arc::new(BodyReads(Arc::clone(&self.0)))
-    }
-
-    /// Returns whether the disk had room for this many bytes when last measured.
-    pub fn has_room(&self, bytes: u64) -> bool {
-        self.0.room.load(Ordering::Relaxed) > bytes
     }
 
     /// Begins to store the body of a new request. `declared` is its length in bytes, if the client has sent one.
@@ -180,9 +180,9 @@ impl Bodies {
         let _stopped = self.0.releases.send(id).is_err();
     }
 
-    /// Fetches all bodies of queued requests that this node lacks and another one has.
-    pub async fn fetch_all(&self) {
-        maintenance::fetch_all(&self.0).await;
+    /// Starts fetching missing bodies now, without waiting for the next maintenance run.
+    pub fn request_repair(&self) {
+        self.0.incomplete.notify_one();
     }
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
@@ -251,24 +251,47 @@ impl BodiesShared {
         &self,
         work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let dir = Arc::clone(&self.dir);
-        blocking(move || work(&dir)).await
+        let (dir, permit) = (Arc::clone(&self.dir), Arc::clone(&self.threads).acquire_owned().await);
+        let done = tokio::task::spawn_blocking(move || (work(&dir), permit).0);
+        done.await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
     }
 
+    /// Fails if `bytes` more would use the reserve of the volume.
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if self.store.has_room(bytes) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    }
+
+    /// Returns the body file that a queued request names.
+    async fn named(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
+        self.store.read_async(move |store| store.body(id)).await
+    }
+
+    fn was_released(&self, id: RequestId) -> bool {
+        self.released.lock().contains(&id)
+    }
+
+    /// Removes a body, also if a peer is still sending it or is about to.
     async fn release(&self, id: RequestId) {
+        if self.held.lock().defer(id) {
+            return;
+        }
+        {
+            let mut released = self.released.lock();
+            released.truncate(RELEASED_KEPT - 1);
+            released.push_front(id);
+        }
         let incoming = self.incoming.lock().remove(&id);
         let removed = self.on_disk(move |dir| {
-            drop(incoming);
+            if let Some(incoming) = incoming {
+                incoming.abort();
+            }
             dir.remove(id)
         });
         if let Err(error) = removed.await {
             tracing::warn!(request = %id, %error, "failed to remove a request body; will retry");
         }
+        self.settled.notify_waiters();
     }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
 /// Reason why an upload did not become a queued request.
@@ -276,7 +299,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 enum UploadFailure {
     /// The client closed the connection, or the request was rejected.
     Abandoned,
-    /// Too many uploads were in progress.
+    /// Too many uploads were in progress, or body files had reached their quota.
     Busy,
     /// The disk of this node, or of too many peers, is nearly full.
     Full,

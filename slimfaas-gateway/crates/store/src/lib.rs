@@ -1,26 +1,31 @@
 //! The replicated store: commands are proposed to a Raft log and applied in the same order on every gateway.
 //!
-//! [`Store::open`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
+//! [`Store::new`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
 //! polled; and the effects of applied commands on this process.
 //!
 //! Reading order (`docs/internals/store.md` has the details):
 //!
 //! 1. This file: options, effects, errors and reads.
 //! 2. [`state`]: the deterministic state machines of the queue, jobs and API documents.
-//! 3. `raft`: replication, the write-ahead log and the database. It reaches peers through [`transport`].
+//! 3. `raft`: replication, the log and the state in redb. It reaches peers through [`transport`].
 //! 4. [`bodies`]: request bodies that are too large for the log.
+//! 5. [`status`], [`budget`] and [`volume`]: the problems that a member can have, and the space that it may use.
+//! 6. [`StoreAdmin`] and [`backup`]: backup, restore and recovery.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+pub mod backup;
 pub mod bodies;
+pub mod budget;
 pub mod private;
 mod raft;
 pub mod state;
+pub mod status;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 pub mod transport;
+pub mod volume;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,24 +36,29 @@ use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_model::request::BodyFile;
 use tokio::sync::{mpsc, watch};
 
+pub use self::raft::admin::{AdminError, Backup, ClusterStatus, StoreAdmin};
 pub use self::raft::{DiskLatency, DiskWriter, Entropy, StorageBackend, StoreBackend, StoreCounters, StoreWorker};
-use self::transport::Transport;
+use self::transport::{NoPeers, Transport};
+use crate::budget::StoreBudget;
 use crate::state::documents::{self, DocumentTotals};
 use crate::state::jobs::plan as jobs_plan;
 pub use crate::state::jobs::plan::JobsView;
-use crate::state::queue::command::Assignment;
+use crate::state::queue::command::{Assignment, QueueQuota};
 use crate::state::queue::plan;
+pub use crate::state::queue::plan::REQUEST_OVERHEAD_BYTES;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{StateTable, TableError, TableReader, pair, unpair};
+use crate::state::version::VERSION_MAX;
+use crate::status::ProblemKind;
+use crate::volume::Volume;
 
-/// Options of [`Store::open`].
+/// Options of [`Store::new`].
+#[derive(Clone)]
 pub struct StoreOptions {
     /// Name of this node: stable across restarts, and unique among the peers.
     pub name: Arc<str>,
-    /// Directory of the store's files. It must exist, and be exclusive to this process.
-    pub dir: PathBuf,
-    /// Replaces the files, for tests and simulations.
-    pub backend: Option<StoreBackend>,
+    /// Location of the files.
+    pub storage: Storage,
     /// Execution context of disk writes.
     pub writer: DiskWriter,
     /// Carries calls to the peers.
@@ -60,13 +70,40 @@ pub struct StoreOptions {
     /// Maximum wait for an empty list of peers to fill before a node without a log bootstraps a cluster. Zero for a
     /// single node.
     pub bootstrap_after: Duration,
-    /// Bytes of log retained for lagging peers; [`LOG_BYTES`] except in tests.
-    pub log_bytes: u64,
+    /// Limits of the log and the caches.
+    pub budget: StoreBudget,
+    /// Limits of the queue that this node asks for. `None` leaves them to [`state::queue::command::Command::Limits`].
+    pub quota: Option<QueueQuota>,
+    /// Latest cluster version to which this node agrees. Below [`VERSION_MAX`], it keeps a rollback possible.
+    pub version_max: u32,
 }
 
-/// Default log retention in bytes: two minutes at a thousand requests of 1 KiB per second. Requests that are still
-/// queued when their log entry is purged are written a second time, to the state.
-pub const LOG_BYTES: u64 = 128 << 20;
+impl StoreOptions {
+    /// Returns the options of a node without peers, with the largest budget.
+    pub fn alone(name: &str, storage: Storage) -> Self {
+        Self {
+            name: name.into(),
+            storage,
+            writer: DiskWriter::Thread,
+            transport: Arc::new(NoPeers),
+            peers: watch::Sender::default().subscribe(),
+            desired: watch::Sender::default().subscribe(),
+            bootstrap_after: Duration::ZERO,
+            budget: StoreBudget::largest(),
+            quota: None,
+            version_max: VERSION_MAX,
+        }
+    }
+}
+
+/// Location of a store.
+#[derive(Clone)]
+pub enum Storage {
+    /// Files in an existing directory.
+    Volume(Volume),
+    /// A replacement of the files, for tests and simulations.
+    Backend(StoreBackend),
+}
 
 /// Maximum size of an encoded request with its body. Larger bodies are files: a log entry delays all later ones, and a
 /// row of the state must fit a snapshot chunk, which the peer port limits to 1 MiB.
@@ -75,7 +112,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Handle to the store: proposes commands, reads the state, and serves peers.
 #[derive(Clone)]
 pub struct Store {
-    node: Arc<raft::StoreNode>,
+    inner: Arc<raft::StoreInner>,
     /// Names of peers that are running but unreachable.
     unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
 }
@@ -89,6 +126,8 @@ pub type Effects = mpsc::UnboundedReceiver<Effect>;
 pub enum Effect {
     /// Call the function, then complete the attempt.
     Deliver(AssignedRequest),
+    /// Return the request to the queue after a while: its function has used up its share of the memory for deliveries.
+    Postpone(Assignment),
     /// The attempt was given up; its result will be ignored.
     Revoke {
         /// Id of the queued request.
@@ -96,7 +135,7 @@ pub enum Effect {
         /// Sequence number of the attempt, from its assignment.
         attempt: u32,
     },
-    /// Revokes every delivery so far: the cluster had declared this process dead.
+    /// Revokes every delivery so far: the cluster had declared this process dead, or the store was closed.
     RevokeAll,
     /// The body's file is no longer needed.
     ReleaseBody {
@@ -112,7 +151,8 @@ pub enum Effect {
 pub struct AssignedRequest {
     /// The attempt to make.
     pub assignment: Assignment,
-    /// An encoded [`slimfaas_model::request::RequestPayload`].
+    /// An encoded [`slimfaas_model::request::RequestPayload`]. It counts against [`StoreBudget::deliveries`] until all
+    /// its clones and slices are dropped.
     pub request: Bytes,
 }
 
@@ -147,8 +187,11 @@ pub enum StoreError {
     /// The command may have been stored, or be stored later. Proposing the same request again is safe while it exists.
     #[error("the proposal was not answered: it may or may not be stored")]
     Unknown,
-    /// The store has shut down or failed; see [`Store::failure`].
-    #[error("the store has failed: restart the node, and see its log for the reason")]
+    /// This node has a problem, which may end; see [`Store::problems`].
+    #[error("this gateway's store is unavailable ({}): see `slimfaas store status`", .0.as_str())]
+    Unavailable(ProblemKind),
+    /// The process is ending.
+    #[error("the store has shut down")]
     Stopped,
     /// An unreachable peer is not a voter, and may have a separate store (split brain).
     #[error("a running peer is unreachable: see this gateway's log for what to check")]
@@ -156,12 +199,6 @@ pub enum StoreError {
     /// The encoded request exceeds 256 KiB.
     #[error("the request is too large for the log: its body belongs in a file")]
     TooLarge,
-    /// The files could not be opened, or Raft could not start, for the given reason.
-    #[error("cannot open the store: {0}")]
-    Unopened(String),
-    /// Files are corrupt or missing, and there is no peer to restore them from.
-    #[error("the store is corrupt: {0}")]
-    Corrupt(String),
 }
 
 /// The state of a queued request, with its id and function.
@@ -175,13 +212,13 @@ pub struct RequestRecord {
     pub queued: QueuedRequest,
 }
 
-/// Reads of the state as this node has applied it.
+/// Reads of the state as this node has applied it. They block: see [`Store::read_async`].
 impl Store {
     /// Returns when the function's oldest request that waits for a slot was stored, in milliseconds of log time.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn oldest_ready_ms(&self, function: &FunctionId) -> Result<Option<u64>, StoreError> {
         let Some(number) = self.function_number(function) else { return Ok(None) };
         let first = self.scan_index(&self.image()?, StateTable::Ready, number, 0, 1)?;
@@ -192,7 +229,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn all_oldest_ready_ms(&self) -> Result<Vec<(FunctionId, u64)>, StoreError> {
         let image = self.image()?;
         let mut oldest = Vec::new();
@@ -207,7 +244,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn queued_request(&self, id: RequestId) -> Result<Option<RequestRecord>, StoreError> {
         let queued = self.read(|image| plan::queued_request(image, id))?;
         Ok(queued.and_then(|queued| self.with_function(id, queued)))
@@ -217,7 +254,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn request(&self, id: RequestId) -> Result<Option<Bytes>, StoreError> {
         self.read(|image| match plan::queued_request(image, id)? {
             Some(queued) => plan::request(image, id, &queued).map(Some),
@@ -229,7 +266,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn bodies(&self, from: RequestId, max: usize) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
         self.read(|image| {
             let mut found = Vec::new();
@@ -249,7 +286,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn body(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
         let found = self.read(|image| plan::body_from(image, &id.0))?;
         Ok(found.filter(|(found, _)| *found == id).map(|(_, file)| file))
@@ -260,7 +297,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn dead_letters(
         &self,
         function: &FunctionId,
@@ -274,20 +311,21 @@ impl Store {
         Ok((rows.into_iter().map(|(_, found)| found).collect(), next))
     }
 
-    /// Returns a counter that changes whenever the result of [`Store::jobs`] does.
+    /// Returns a value that changes whenever the result of [`Store::jobs`] does: the node's id, which is new after a
+    /// restore or a reset, and a counter.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
-    pub fn jobs_generation(&self) -> Result<u64, StoreError> {
-        self.read(jobs_plan::generation)
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn jobs_version(&self) -> Result<(u64, u64), StoreError> {
+        Ok((self.me().node, self.read(jobs_plan::generation)?))
     }
 
     /// The runs and schedules of all jobs.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn jobs(&self) -> Result<JobsView, StoreError> {
         self.read(jobs_plan::view)
     }
@@ -296,7 +334,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn job_spec(&self, id: RunId) -> Result<Option<Bytes>, StoreError> {
         self.read(|image| jobs_plan::spec(image, id))
     }
@@ -305,7 +343,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn document_totals(&self) -> Result<DocumentTotals, StoreError> {
         self.read(documents::totals)
     }
@@ -314,7 +352,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn document_owners(&self) -> Result<BTreeSet<FunctionId>, StoreError> {
         self.read(documents::owners)
     }
@@ -323,7 +361,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn document(&self, function: &FunctionId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|image| documents::text(image, function))
     }
@@ -332,7 +370,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the state cannot be read.
+    /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn state(&self) -> Result<impl TableReader + use<>, StoreError> {
         self.image()
     }

@@ -18,6 +18,16 @@ pub fn create_dir(path: &Path) -> io::Result<()> {
     restrict(path)
 }
 
+/// Locks a directory until the file is dropped. Fails with [`io::ErrorKind::WouldBlock`] if it is locked already.
+pub(crate) fn lock_dir(path: &Path) -> io::Result<File> {
+    let dir = File::open(path)?;
+    match dir.try_lock() {
+        Err(std::fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
+        // Some network file systems cannot lock directories. redb still locks its files.
+        Ok(()) | Err(std::fs::TryLockError::Error(_)) => Ok(dir),
+    }
+}
+
 /// Opens or creates a file for reading and writing.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)

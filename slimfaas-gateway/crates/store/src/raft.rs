@@ -1,27 +1,43 @@
 //! The replicated log and the state that follows from it, on this node's disk and among its peers. The only module that
 //! knows openraft and redb.
+//!
+//! Reading order:
+//!
+//! 1. Lifecycle: this file and `handle`, `worker`, `node`, `monitor`.
+//! 2. The path of a command: `proposer`, `log`, `network`, `serve`, `writer`, `machine`, `deliveries`.
+//! 3. The disk: `files`, `database`, `log_database`, `state_database`, `retention`, `snapshot`.
+//! 4. The cluster: `bootstrap`, `members`, `elections`, `conflict`.
+//! 5. Backup and recovery: `admin`.
 
+pub(crate) mod admin;
 mod bootstrap;
 mod clock_sync;
-mod corruption;
+mod conflict;
 mod database;
+mod deliveries;
 mod elections;
+mod files;
+mod handle;
 mod links;
 mod log;
-mod logfile;
+mod log_database;
 mod machine;
 mod maintenance;
 mod members;
+mod monitor;
 mod network;
-mod open;
+mod node;
 mod proposer;
 mod retention;
+mod runtime;
 mod serve;
 mod shared;
 mod snapshot;
+mod state_database;
 mod time;
 mod types;
 mod wire;
+mod worker;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,161 +46,71 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use openraft::metrics::RaftServerMetrics;
-use openraft::{Config, Raft, ServerState, SnapshotPolicy};
-use redb::Database;
-use slimfaas_model::codec::Reader;
+use futures::future::OptionFuture;
+use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_runtime::clock;
-use slimfaas_runtime::workers::{WorkerFailure, Workers, wait_or_pending};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use slimfaas_runtime::workers::{changed_or_pending, wait_or_pending};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-pub(crate) use self::database::StateImage;
 pub use self::database::{StorageBackend, StoreBackend};
-use self::links::{PeerLinks, kind};
-use self::logfile::LogFile;
-use self::network::RaftPeers;
-pub use self::open::DiskWriter;
-use self::open::OpenedStore;
-use self::proposer::{Proposal, ProposalState, StoreContext};
-use self::serve::StoreServer;
-pub use self::shared::StoreCounters;
+use self::handle::NodeState;
+pub(crate) use self::handle::StoreInner;
+use self::links::{CallHeader, CallRefusal, kind, refused, served};
+use self::proposer::{Proposal, ProposalState};
 use self::shared::StoreShared;
+pub use self::shared::{DiskLatency, DiskWriter, StoreCounters};
+pub(crate) use self::state_database::StateImage;
 pub use self::types::Entropy;
-use self::types::{LogId, RaftMember, Types};
-pub use self::writer::DiskLatency;
-use super::{Effects, Role, Store, StoreError, StoreOptions};
-use crate::RequestRecord;
-use crate::state::queue::command::{Command, Reply};
+use self::types::LogId;
+pub use self::worker::StoreWorker;
+use crate::state::queue::command::{Command, QueueQuota, Reply};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
+use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET, survives_on};
+use crate::{Effects, RequestRecord, Role, Store, StoreError, StoreOptions, private};
 
-/// Heartbeat interval. openraft also uses it as the timeout of a call, including the peer's disk sync, and then
-/// retries.
-const HEARTBEAT: Duration = Duration::from_millis(100);
+/// Maximum number of threads that [`Store::read_async`] blocks.
+const READERS_MAX: usize = 4;
 
-/// Maximum wait for the log to record that this process is stopping.
-const PEER_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of [`Store::read_async`].
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum wait for this node's removal from the voters, without which the remaining nodes may have no majority.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum wait for the cause after Raft has stopped: a failed disk stops Raft first, and is reported a moment later.
-const REASON_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(crate) struct StoreNode {
-    context: StoreContext,
-    server: StoreServer,
-    proposals: mpsc::Sender<Proposal>,
-    database: Arc<Database>,
-    file: Arc<LogFile>,
-    role: watch::Sender<Role>,
-}
-
-/// Runs the store.
-pub struct StoreWorker {
-    node: Arc<StoreNode>,
-    proposals: mpsc::Receiver<Proposal>,
-    submissions: mpsc::Receiver<proposer::Submission>,
-    bootstrap: bootstrap::BootstrapOptions,
-    log_bytes: u64,
-    thread: Option<std::thread::JoinHandle<()>>,
-    disk: JoinSet<()>,
-}
-
-fn unopened(error: &dyn std::error::Error) -> StoreError {
-    StoreError::Unopened(with_sources(error))
-}
-
-fn config() -> Config {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    Config {
-        cluster_name: "slimfaas".to_owned(),
-        heartbeat_interval: millis(HEARTBEAT),
-        // `elections` replaces openraft's timer. The maximum still is the leader's lease. The range has one value,
-        // because openraft draws it from a generator that a simulation cannot seed.
-        enable_elect: false,
-        election_timeout_min: millis(elections::LEASE) - 1,
-        election_timeout_max: millis(elections::LEASE),
-        // `maintenance::purge_log` replaces these: it counts bytes, openraft counts entries.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
-        replication_lag_threshold: u64::MAX,
-        ..Config::default()
-    }
-}
+/// Timeout of [`Store::try_read`]. A scrape makes three such reads, and Prometheus waits 10 seconds by default.
+const TRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Store {
-    /// Opens or creates the store's files and starts Raft's own tasks, which end with [`StoreWorker::run`].
+    /// Locks the store's directory. [`StoreWorker::run`] opens the files, and reports failures as [`Store::problems`].
     ///
     /// # Errors
     ///
-    /// [`StoreError::Corrupt`] if the files are corrupt and there is no peer to restore them from, and
-    /// [`StoreError::Unopened`] for any other failure.
-    pub async fn open(options: StoreOptions) -> Result<(Self, StoreWorker, Effects), StoreError> {
-        let has_backend = options.backend.is_some();
-        // The list may not have arrived yet.
-        let has_peers =
-            !options.bootstrap_after.is_zero() || options.peers.borrow().iter().any(|peer| peer.name != options.name);
-        let mark = (!has_backend).then(|| corruption::mark_in(&options.dir));
+    /// Fails if the directory cannot be opened, and with [`std::io::ErrorKind::WouldBlock`] if it is in use.
+    pub fn new(options: StoreOptions) -> std::io::Result<(Self, StoreWorker, Effects)> {
         let (effects, effects_out) = mpsc::unbounded_channel();
-        let open_files = |files| {
-            let (writer, effects, mark) = (options.writer.clone(), effects.clone(), mark.clone());
-            open::open(files, &options.name, options.log_bytes, writer, effects, mark)
-        };
-        let open_dir = || {
-            corruption::open(&options.dir, has_peers).map_err(|error| match error {
-                corruption::OpenError::Corrupt { .. } => StoreError::Corrupt(error.to_string()),
-                error => unopened(&error),
-            })
-        };
-        let opened = match options.backend {
-            Some(backend) => {
-                let (database, log) = backend.open().map_err(|error| unopened(&error))?;
-                open_files(corruption::StoreFiles::of(database, log).map_err(|error| unopened(&error))?)
-            }
-            None => match open_files(open_dir()?) {
-                // Corruption that redb's own check did not find. Opening again treats it like corruption found by a
-                // former process.
-                Err(error) if error.is_corruption() => {
-                    corruption::note(&options.dir, &error).map_err(|error| unopened(&error))?;
-                    open_files(open_dir()?)
-                }
-                opened => opened,
-            },
-        };
-        drop(effects);
-        let corrupt_files = if has_backend {
-            Vec::new()
-        } else {
-            corruption::aside_in(&options.dir).map_err(|error| unopened(&error))?
-        };
-        let opened = opened.map_err(|error| unopened(&error))?;
-        let OpenedStore { log, machine, shared, disk, database, file, thread, task, node, cluster } = opened;
-        let links = PeerLinks::new(options.transport, options.peers, options.desired, node, options.name, cluster);
-        let links = Arc::new(links);
-        let network = RaftPeers { links: Arc::clone(&links), shared: Arc::clone(&shared) };
-        let raft = Raft::new(node, Arc::new(config()), network, log, machine).await;
-        let raft = raft.map_err(|error| unopened(&error))?;
-        if !raft.is_initialized().await.map_err(|error| unopened(&error))? {
-            // A former process stopped while it bootstrapped or joined: this node may join any cluster.
-            links.set_cluster(links::UNSET);
+        let shared = Arc::new(StoreShared::new(options.budget, options.writer.clone(), options.version_max, effects));
+        let (tasks, tasks_out) = mpsc::channel(1);
+        let (node, readers) = (watch::Sender::new(NodeState::Opening), Arc::new(Semaphore::new(READERS_MAX)));
+        let inner = Arc::new(StoreInner { options, shared, node, tasks, readers });
+        let _lock = inner.volume().map(|volume| private::lock_dir(&volume.dir)).transpose()?;
+        let worker = StoreWorker { inner: Arc::clone(&inner), tasks: tasks_out, _lock };
+        Ok((Self { inner, unreached: None }, worker, effects_out))
+    }
+
+    /// Waits while the files are being opened.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if they could not be opened.
+    pub async fn opened(&self) -> Result<(), StoreError> {
+        if self.inner.node().is_err() || self.shared().has(ProblemKind::Opening) {
+            wait_or_pending(&mut self.inner.node.subscribe(), |node| !matches!(node, NodeState::Opening)).await;
+            self.inner.node()?;
+            let is_assessed = |problems: &Vec<StoreProblem>| problems.iter().all(|is| is.kind != ProblemKind::Opening);
+            wait_or_pending(&mut self.problems(), is_assessed).await;
         }
-        let (sequencer, submissions) = mpsc::channel(proposer::SUBMISSIONS_MAX);
-        let (propose, proposals) = mpsc::channel(proposer::PROPOSALS_MAX);
-        let context = StoreContext { raft, links, shared, sequencer };
-        let server = StoreServer::new(context.clone(), disk);
-        let role = watch::Sender::new(Role::default());
-        let node = Arc::new(StoreNode { context, server, proposals: propose, database, file, role });
-        let bootstrap = bootstrap::BootstrapOptions { after: options.bootstrap_after, corrupt_files };
-        let log_bytes = options.log_bytes;
-        let worker =
-            StoreWorker { node: Arc::clone(&node), proposals, submissions, bootstrap, log_bytes, thread, disk: task };
-        Ok((Self { node, unreached: None }, worker, effects_out))
+        Ok(())
     }
 
     /// Makes this handle and its clones reject new requests while an unreachable peer is not a voter: that peer may
@@ -194,12 +120,29 @@ impl Store {
         Self { unreached, ..self }
     }
 
+    /// Reports to the peers that this process is ending, and that its volume will be deleted.
+    pub fn announce_volume_loss(&self) {
+        self.shared().loses_volume.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this member is about to lose its volume, and too few voters remain to continue without it.
+    pub fn is_ending(&self) -> bool {
+        self.shared().loses_volume.load(Ordering::Relaxed) && !survives_on(&self.peer_statuses(), &self.voters())
+    }
+
     /// Checks that new requests may be stored.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Divided`] if an unreachable peer is not a voter.
+    /// [`StoreError::Unavailable`] if a problem prevents it, and [`StoreError::Divided`] if an unreachable peer is not
+    /// a voter. [`StoreError::Stopped`] if the store [is ending](Store::is_ending).
     pub fn check_accepting(&self) -> Result<(), StoreError> {
+        if self.is_ending() {
+            return Err(StoreError::Stopped);
+        }
+        if let Some(problem) = self.shared().problems.borrow().iter().find(|problem| problem.kind.rejects_requests()) {
+            return Err(StoreError::Unavailable(problem.kind));
+        }
         let unreached = self.unreached.as_ref().map(|unreached| unreached.borrow().clone()).unwrap_or_default();
         if unreached.is_empty() {
             return Ok(());
@@ -207,6 +150,11 @@ impl Store {
         let voters = self.voters();
         let is_voter = |name: &Arc<str>| voters.values().any(|voter| **voter == **name);
         if unreached.iter().all(is_voter) { Ok(()) } else { Err(StoreError::Divided) }
+    }
+
+    /// Returns whether the volume had room for this many bytes beside its reserve, when it was last measured.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.shared().free_bytes().is_none_or(|free| free >= self.shared().budget.reserve.saturating_add(bytes))
     }
 
     /// Proposes a command to the current leader. A reply means that the command is on the disks of a majority. It is
@@ -220,16 +168,21 @@ impl Store {
         if matches!(&command, Command::Enqueue(enqueue) if enqueue.request.len() > super::REQUEST_BYTES_MAX) {
             return Err(StoreError::TooLarge);
         }
+        let deadline = clock::now() + timeout;
+        tokio::time::timeout_at(deadline, self.opened()).await.map_err(|_elapsed| StoreError::NotAccepted)??;
+        let node = self.inner.node()?;
+        if command.since_version() > self.shared().applied.lock().version {
+            return Err(StoreError::Unavailable(ProblemKind::OtherVersion));
+        }
         if command.is_client_request() {
             self.check_accepting()?;
         }
-        let deadline = clock::now() + timeout;
         let (done, reply) = oneshot::channel();
         let state = Arc::new(ProposalState::default());
         let proposal = Proposal { command, state: Arc::clone(&state), deadline, done };
-        match tokio::time::timeout_at(deadline, self.node.proposals.send(proposal)).await {
+        match tokio::time::timeout_at(deadline, node.proposals.send(proposal)).await {
             Ok(Ok(())) => {}
-            Ok(Err(_closed)) => return Err(StoreError::Stopped),
+            Ok(Err(_closed)) => return Err(StoreError::NotAccepted),
             Err(_elapsed) => return Err(StoreError::Busy),
         }
         match tokio::time::timeout_at(deadline, reply).await {
@@ -243,48 +196,105 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::NotAccepted`] if this node does not reach the leader's commit index within `timeout`.
+    /// [`StoreError::NotAccepted`] if this node does not reach the leader's commit index within `timeout`, and
+    /// [`StoreError::Unavailable`] if the store is closed.
     pub async fn catch_up(&self, timeout: Duration) -> Result<(), StoreError> {
-        let deadline = clock::now() + timeout;
+        let caught_up = async {
+            self.opened().await?;
+            self.inner.node()?.context.catch_up().await;
+            Ok(())
+        };
+        tokio::time::timeout(timeout, caught_up).await.unwrap_or(Err(StoreError::NotAccepted))
+    }
+
+    /// Waits until this node has caught up with the log, but may lack body files. From the first call on, it reports
+    /// [`ProblemKind::CatchingUp`] until the result is passed to [`Store::fetched_bodies`].
+    pub(crate) async fn until_bodies_needed(&self) -> PeerRun {
+        let shared = self.shared();
+        shared.fetched_for.lock().get_or_insert(PeerRun { node: UNSET, incarnation: 0 });
+        let (mut me, mut state, mut problems) = (shared.me.subscribe(), self.inner.node.subscribe(), self.problems());
         loop {
-            if let Some(index) = self.node.read_index(deadline).await {
-                // Entries applied later become readable soon without this. Errors are reported by `failure`.
-                let _failed = self.make_readable().await.is_err();
-                let mut visible = self.applied();
-                let seen = visible.wait_for(|visible| *visible >= Some(index));
-                return match tokio::time::timeout_at(deadline, seen).await {
-                    Ok(Ok(_)) => Ok(()),
-                    _ => Err(StoreError::NotAccepted),
-                };
+            let run = self.me();
+            let node = self.inner.node().ok().filter(|_| shared.is_catching_up() && !shared.has(ProblemKind::NoLeader));
+            let caught_up = OptionFuture::from(node.as_ref().map(|node| node.context.catch_up()));
+            tokio::select! {
+                biased;
+                () = changed_or_pending(&mut me) => {}
+                () = changed_or_pending(&mut state) => {}
+                () = changed_or_pending(&mut problems) => {}
+                Some(()) = caught_up => return run,
             }
-            if clock::now() >= deadline {
-                return Err(StoreError::NotAccepted);
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Records that this node has every body file that a peer has.
+    pub(crate) fn fetched_bodies(&self, run: PeerRun) {
+        *self.shared().fetched_for.lock() = Some(run);
+        // Has the problems assessed again.
+        self.shared().reports.send_modify(|_| {});
     }
 
     /// Waits until reads include everything that this node has applied. Otherwise they lag by some milliseconds.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] if the writer has stopped.
+    /// [`StoreError::Unavailable`] if the store is closed.
     pub async fn make_readable(&self) -> Result<(), StoreError> {
-        self.node.server.disk.make_readable(self.shared()).await.map_err(|_stopped| StoreError::Stopped)
+        let readable = self.inner.node()?.context.disk.make_readable(self.shared()).await;
+        readable.map_err(|_stopped| StoreError::Unavailable(ProblemKind::Failed))
+    }
+
+    /// Runs reads of the state on a blocking thread. Asynchronous code must use this: the disk may hang.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `read`, or [`StoreError::Unavailable`] if it takes longer than 10 seconds.
+    pub async fn read_async<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let read = async {
+            let (store, permit) = (self.clone(), Arc::clone(&self.inner.readers).acquire_owned().await);
+            self.shared().blocking(move || (read(&store), permit).0).await
+        };
+        let stalled = StoreError::Unavailable(ProblemKind::DiskStalled);
+        tokio::time::timeout(READ_TIMEOUT, read).await.unwrap_or(Err(stalled))
+    }
+
+    /// Runs reads for metrics and status pages, which must work while the disk hangs. Returns `None` if they fail or
+    /// take longer than a second. Must be called on a blocking thread of the runtime.
+    pub fn try_read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Option<T> {
+        self.check_responsive().ok()?;
+        let (store, (done, result)) = (self.clone(), std::sync::mpsc::channel());
+        let mut reading = tokio::task::JoinSet::new();
+        reading.spawn(async move { done.send(store.read_async(read).await).is_ok() });
+        result.recv_timeout(TRY_READ_TIMEOUT).ok()?.ok()
+    }
+
+    /// Checks that reads can be expected to return.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] while the disk hangs.
+    pub fn check_responsive(&self) -> Result<(), StoreError> {
+        let stalled = ProblemKind::DiskStalled;
+        if self.shared().has(stalled) { Err(StoreError::Unavailable(stalled)) } else { Ok(()) }
     }
 
     fn shared(&self) -> &StoreShared {
-        &self.node.context.shared
+        &self.inner.shared
     }
 
     pub(crate) fn image(&self) -> Result<StateImage, StoreError> {
-        StateImage::now(&self.node.database, &self.node.file).map_err(|error| self.corrupt(&error))
+        self.inner.node()?.source.files.image().map_err(|error| self.corrupt(&error))
     }
 
-    /// Stops the store because its state cannot be read.
+    /// Closes the store because its state cannot be read.
     pub(crate) fn corrupt(&self, error: &TableError) -> StoreError {
-        self.shared().fail(error);
-        StoreError::Stopped
+        StoreError::Unavailable(self.shared().read_failed(error))
     }
 
     /// Counters of a function's queue, as this node has applied the log. Returns `None` if it has neither requests nor
@@ -305,8 +315,12 @@ impl Store {
 
     /// Returns the number and bytes of all queued requests, including dead letters.
     pub fn totals(&self) -> (u64, u64) {
-        let queues = self.shared().queues.lock();
-        (queues.requests, queues.bytes)
+        self.shared().totals()
+    }
+
+    /// Returns the limits of the queue that are in force: those that every member can hold.
+    pub fn quota(&self) -> QueueQuota {
+        self.shared().applied.lock().quota
     }
 
     /// Returns the functions whose queue has changed since the last call, or `None` if all may have. Supports a single
@@ -334,13 +348,12 @@ impl Store {
 
     /// The voters that this node knows, with the names under which they are listed.
     pub fn voters(&self) -> BTreeMap<u64, String> {
-        self.node.context.voters()
+        self.inner.node().map(|node| node.context.voters()).unwrap_or_default()
     }
 
     /// Returns whether a voter has this node's name but another disk: the lost one, which this node is to replace.
     pub fn replaces_a_voter(&self) -> bool {
-        let links = &self.node.context.links;
-        self.voters().iter().any(|(node, name)| *node != links.node && **name == *links.name)
+        self.voters().iter().any(|(node, name)| *node != self.me().node && **name == *self.inner.options.name)
     }
 
     /// Returns the log time in Unix milliseconds, with which a new entry would be stamped. All times in the state use
@@ -366,7 +379,7 @@ impl Store {
 
     /// Watches this node's role, which changes with every log entry; receivers may miss values.
     pub fn role(&self) -> watch::Receiver<Role> {
-        self.node.role.subscribe()
+        self.shared().role.subscribe()
     }
 
     /// Index of the last log entry that reads include.
@@ -374,20 +387,25 @@ impl Store {
         self.shared().visible.subscribe()
     }
 
-    /// Watches whether the store's files were corrupt and no peer has their content. Then no leader is elected until an
-    /// operator restores or removes them.
-    pub fn lost(&self) -> watch::Receiver<bool> {
-        self.shared().lost.subscribe()
+    /// Watches this member's problems, which are ordered by kind.
+    pub fn problems(&self) -> watch::Receiver<Vec<StoreProblem>> {
+        self.shared().problems.subscribe()
     }
 
-    /// Watches the cause of the store's failure. The process should exit then, as it can neither store nor deliver.
-    pub fn failure(&self) -> watch::Receiver<Option<Arc<str>>> {
-        self.shared().failure.subscribe()
+    /// Returns this member's status.
+    pub fn status(&self) -> MemberStatus {
+        self.inner.status()
+    }
+
+    /// Returns the status of the peers that answered the last poll, at most a second ago.
+    pub fn peer_statuses(&self) -> Arc<[MemberStatus]> {
+        self.shared().peer_reports()
     }
 
     /// Returns each follower's name and replication lag in log entries. The list is empty unless this node leads.
     pub fn lags(&self) -> Vec<(Arc<str>, u64)> {
-        let context = &self.node.context;
+        let Ok(node) = self.inner.node() else { return Vec::new() };
+        let context = &node.context;
         let metrics = context.raft.metrics();
         let now = metrics.borrow();
         let membership = now.membership_config.membership();
@@ -407,162 +425,33 @@ impl Store {
 
     /// Answers a call of a peer's `Transport`, which must be authenticated. Errors are part of the answer.
     pub async fn serve(&self, payload: Bytes) -> Bytes {
-        self.node.server.serve(payload).await
+        let Ok((header, body)) = CallHeader::read(payload) else { return refused(CallRefusal::Malformed) };
+        match (self.inner.node(), header.kind) {
+            (node, kind::HELLO) => {
+                if let (Ok(node), Ok((name, has_log))) = (node, Codec::from_row(body)) {
+                    node.context.links.received_hello(name, has_log);
+                }
+                served(&self.status().to_row())
+            }
+            (Ok(node), _) => node.server.serve(&header, body).await,
+            (Err(_closed), _) => refused(CallRefusal::Unavailable),
+        }
     }
 
-    /// Index of the first log entry that is kept.
+    /// Index of the first log entry that Raft can still send to a peer.
     #[cfg(test)]
     pub(crate) fn first_log(&self) -> u64 {
-        self.node.context.raft.metrics().borrow().purged.map_or(0, |purged| purged.index + 1)
+        let metrics = self.inner.node().expect("the store is open").context.raft.metrics();
+        metrics.borrow().purged.map_or(0, |purged| purged.index + 1)
     }
 
     /// Stops Raft without notice to the peers.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) async fn abort(&self) {
-        self.node.context.raft.shutdown().await.expect("no task of Raft panicked");
-    }
-}
-
-impl StoreWorker {
-    /// Runs until `stop`, then hands this node's deliveries to its peers and closes the files. Also returns when the
-    /// store fails.
-    pub async fn run(self, stop: impl Future<Output = ()>) {
-        let StoreNode { context, server, role, .. } = &*self.node;
-        let (raft, shared) = (&context.raft, &context.shared);
-        let mut workers = Workers::default();
-        let sequencer = proposer::run_sequencer(raft.clone(), Arc::clone(shared), self.submissions);
-        workers.spawn("store-sequencer", sequencer.map(Ok));
-        workers.spawn("store-proposer", proposer::run(context.clone(), self.proposals).map(Ok));
-        let elections = elections::run(raft.clone(), context.links.node, Arc::clone(&context.links.elections));
-        workers.spawn("store-elections", elections.map(Ok));
-        workers.spawn("store-presence", maintenance::register_process(context.clone()).map(Ok));
-        workers.spawn("store-timers", maintenance::run_timers(context.clone()).map(Ok));
-        workers.spawn("store-peers", maintenance::detect_dead_peers(context.clone()).map(Ok));
-        workers.spawn("store-clocks", clock_sync::run(context.clone()).map(Ok));
-        workers.spawn("store-compaction", maintenance::purge_log(context.clone(), self.log_bytes).map(Ok));
-        let bootstrap = bootstrap::run(context.clone(), Arc::clone(&server.disk), self.bootstrap);
-        // The only one that completes.
-        workers.spawn("store-bootstrap", bootstrap.then(|()| std::future::pending()));
-        workers.spawn("store-members", members::run(context.clone(), server.departures.clone()).map(Ok));
-        workers.spawn("store-role", publish_role(raft.clone(), role.clone(), context.links.node).map(Ok));
-        let mut failure = shared.failure.subscribe();
-        let is_healthy = tokio::select! {
-            biased;
-            () = stop => true,
-            () = wait_or_pending(&mut failure, Option::is_some) => false,
-            () = raft_ended(raft) => {
-                shared.end("Raft stopped unexpectedly: restart this node, and report the preceding log lines");
-                false
-            }
-            failure = failed_worker(&mut workers) => {
-                shared.end(&failure.to_string());
-                false
-            }
-        };
-        if is_healthy {
-            self.node.leave().await;
-        }
-        workers.shutdown().await;
-        let _ended = raft.shutdown().await.is_ok();
-        drop((self.thread, self.disk));
-    }
-}
-
-impl StoreNode {
-    /// Hands this process's deliveries to the peers. Leaves the voters if this node was scaled down, or if their number
-    /// is even: that tolerates no more failures than one voter less, and with two voters the other one could not
-    /// continue if this one returned with an empty volume.
-    async fn leave(&self) {
-        let StoreContext { raft, links, shared, .. } = &self.context;
-        let me = *shared.me.borrow();
-        let _unknown = self.context.command(Command::PeerDown(me), PEER_DOWN_TIMEOUT).await.is_err();
-        let is_surplus = links.desired.borrow().exclude(&links.name);
-        let voters = raft.metrics().borrow().membership_config.voter_ids().count();
-        if voters <= 1 || !is_surplus && !voters.is_multiple_of(2) {
-            return;
-        }
-        match self.context.leader() {
-            Some((leader, _)) if leader == me.node => self.server.departures.add(me.node),
-            Some((leader, name)) => {
-                let _unknown = links.call(leader, &name, kind::LEAVE, &[], LEAVE_TIMEOUT).await.is_err();
-            }
-            None => return,
-        }
-        let mut metrics = raft.server_metrics();
-        // A leader keeps leading until its peers have the change too.
-        let is_out = |now: &RaftServerMetrics<u64, RaftMember>| {
-            now.state != ServerState::Leader && now.membership_config.voter_ids().all(|voter| voter != me.node)
-        };
-        let _late = tokio::time::timeout(LEAVE_TIMEOUT, metrics.wait_for(is_out)).await.is_err();
-    }
-
-    /// Index of the last entry that was committed before this call.
-    async fn read_index(&self, deadline: clock::Instant) -> Option<u64> {
-        let StoreContext { raft, links, .. } = &self.context;
-        let (leader, name) = self.context.leader()?;
-        if leader == links.node {
-            let read = tokio::time::timeout_at(deadline, raft.get_read_log_id()).await.ok()?;
-            return Some(read.ok()?.0.map_or(0, |read| read.index));
-        }
-        let timeout = deadline.saturating_duration_since(clock::now());
-        let answer = links.call(leader, &name, kind::READ_INDEX, &[], timeout).await.ok()?;
-        Reader::new(answer).number().ok()
-    }
-}
-
-/// Returns some time after Raft's own task has ended, for example by a panic. A node without it looks healthy and does
-/// nothing.
-async fn raft_ended(raft: &Raft<Types>) {
-    let mut metrics = raft.metrics();
-    let _ended_either_way = metrics.wait_for(|now| now.running_state.is_err()).await.is_ok();
-    tokio::time::sleep(REASON_TIMEOUT).await;
-}
-
-/// Waits for a worker to fail. Delays the report so that a failure of Raft, which also ends workers, is reported first.
-async fn failed_worker(workers: &mut Workers) -> WorkerFailure {
-    let failure = workers.failed().await;
-    if !failure.is_panic {
-        tokio::time::sleep(2 * REASON_TIMEOUT).await;
-    }
-    failure
-}
-
-async fn publish_role(raft: Raft<Types>, role: watch::Sender<Role>, node: u64) {
-    let mut metrics = raft.metrics();
-    loop {
-        {
-            let now = metrics.borrow_and_update();
-            let member = |id: u64| now.membership_config.membership().get_node(&id).map(|member| &*member.name);
-            let next = Role {
-                leads: now.current_leader == Some(node),
-                leader: now.current_leader.and_then(member).map(Into::into),
-                term: now.current_term,
-                last_log: now.last_log_index.unwrap_or(0),
-                last_applied: now.last_applied.map_or(0, |applied| applied.index),
-                voters: now.membership_config.voter_ids().count(),
-                votes: now.membership_config.voter_ids().any(|voter| voter == node),
-            };
-            role.send_if_modified(|known| {
-                let is_changed = *known != next;
-                *known = next;
-                is_changed
-            });
-        }
-        if metrics.changed().await.is_err() {
-            return;
+        if let Ok(node) = self.inner.node() {
+            node.context.raft.shutdown().await.expect("no task of Raft panicked");
         }
     }
-}
-
-/// An error and its sources in one line.
-fn with_sources(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Pure. Each gateway applies the same log entries and gets the same rows in the ordered [`tables`], which `raft`
 //! implements over its database.
 //!
-//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`].
+//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`], [`version`].
 
 pub mod documents;
 pub mod entry;
@@ -12,6 +12,7 @@ pub mod jobs;
 pub mod queue;
 pub mod snapshot;
 pub mod tables;
+pub mod version;
 
 use std::collections::BTreeMap;
 
@@ -27,11 +28,17 @@ use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, 
 /// The number of the row with a node's [`PeerSession`]; batches count from 1.
 const SESSION: u64 = 0;
 
+const VERSION_KEY: &[u8] = b"version";
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicatedState {
     pub queue: Queue,
     pub jobs: JobRegistry,
     sessions: BTreeMap<u64, PeerSession>,
+    /// The cluster version, once it was raised.
+    version: Option<u32>,
+    /// Latest cluster version whose rules this node has.
+    supported: u32,
 }
 
 record! {
@@ -45,9 +52,12 @@ record! {
 }
 
 impl ReplicatedState {
-    pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
-        let mut state =
-            Self { queue: Queue::load(tables)?, jobs: JobRegistry::load(tables)?, sessions: BTreeMap::new() };
+    /// Loads a state whose cluster version is at most `supported`.
+    pub(crate) fn load(tables: &impl TableReader, supported: u32) -> Result<Self> {
+        let version = tables.decoded(StateTable::Meta, VERSION_KEY)?;
+        version.map_or(Ok(()), |version| version::check_supported(version, supported))?;
+        let (queue, jobs) = (Queue::load(tables)?, JobRegistry::load(tables)?);
+        let mut state = Self { queue, jobs, sessions: BTreeMap::new(), version, supported };
         for row in tables.scan(StateTable::Replies, &[]) {
             let (key, value) = row?;
             let corrupt = || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
@@ -57,6 +67,20 @@ impl ReplicatedState {
             }
         }
         Ok(state)
+    }
+
+    /// Returns the cluster version, by whose rules the next command is applied.
+    pub(crate) fn version(&self) -> u32 {
+        self.version.unwrap_or(version::VERSION_FIRST)
+    }
+
+    fn raise_version(&mut self, version: u32, tables: &mut impl Tables) -> Result<Reply> {
+        if version <= self.version() {
+            return Ok(Reply::Stale);
+        }
+        version::check_supported(version, self.supported)?;
+        self.version = Some(version);
+        tables.put(StateTable::Meta, VERSION_KEY, &version.to_row()).map(|()| Reply::Done)
     }
 
     /// Applies the log entry with this index and content.
@@ -90,6 +114,15 @@ impl ReplicatedState {
     /// Writes the changes in memory. To be called at the end of each entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.queue.save(tables)
+    }
+
+    /// Continues the state of a backup in a new cluster; see [`Queue::resume`]. This is no apply rule.
+    pub(crate) fn resume(mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
+        for node in std::mem::take(&mut self.sessions).into_keys() {
+            self.end_session(tables, node)?;
+        }
+        self.queue.resume(now_ms, tables)?;
+        self.save(tables)
     }
 
     fn apply_batch<T: Tables>(
@@ -128,6 +161,7 @@ impl ReplicatedState {
     ) -> Result<Vec<Reply>> {
         let now_ms = self.queue.clock_ms();
         let apply = |command| match command {
+            Command::Version(version) => self.raise_version(version, tables),
             Command::Job(command) => self.jobs.apply(command, now_ms, tables),
             Command::Document(command) => documents::apply(command, tables),
             Command::Clock { now_ms: corrected_ms, since_ms } => {
@@ -224,7 +258,7 @@ mod tests {
             self.tables.entries.insert(self.last, entry.clone());
             let replies = self.state.apply(self.last, entry, &mut self.tables, &mut Vec::new()).unwrap();
             self.state.save(&mut self.tables).unwrap();
-            assert_eq!(ReplicatedState::load(&self.tables).unwrap(), self.state);
+            assert_eq!(ReplicatedState::load(&self.tables, self.state.supported).unwrap(), self.state);
             replies[0].clone()
         }
     }
@@ -265,11 +299,11 @@ mod tests {
         *batch.last_mut().unwrap() = 0xff;
         let entry = encode_entry(0, &[batch.into()]);
         let error = machine.state.apply(7, entry, &mut machine.tables, &mut Vec::new()).unwrap_err();
-        assert!(!error.is_corruption());
+        assert!(matches!(error, TableError::OtherVersion { .. }));
         assert!(error.to_string().starts_with("log entry 7 has an unknown kind of Command: another version wrote it"));
         machine.tables.put(StateTable::QueuedRequests, b"key", &[0xff]).unwrap();
         let read = machine.tables.decoded::<Reply>(StateTable::QueuedRequests, b"key");
-        assert!(!read.unwrap_err().is_corruption());
+        assert!(matches!(read, Err(TableError::OtherVersion { .. })));
     }
 
     #[test]

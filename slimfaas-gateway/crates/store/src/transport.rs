@@ -56,6 +56,16 @@ impl Transport for PeerClient {
     }
 }
 
+/// The transport of a node without peers.
+pub(crate) struct NoPeers;
+
+impl Transport for NoPeers {
+    fn call(&self, to: SocketAddr, _lane: Lane, _payload: Bytes, _timeout: Duration) -> Calling<'_> {
+        let error = TransportError::NotSent(format!("{to}: this node has no peer port"));
+        Box::pin(std::future::ready(Err(error)))
+    }
+}
+
 /// Serves [`CallKind::Raft`] and [`CallKind::Snapshot`].
 impl PeerService for Store {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {

@@ -1,29 +1,30 @@
 //! The directory of body files: `<id>` is a complete body, `<id>.part` and `<id>.fetch` are incomplete ones, and
 //! `<id>.damaged` did not match its digest.
 //!
-//! All functions block. A file gets its final name after a sync, so a file with that name is complete even after a
-//! crash.
+//! Functions that return an [`io::Result`] block; others, and drops, do not. A file gets its final name after a sync,
+//! so a file with that name is complete even after a crash.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{Context, SHA256};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
+use tokio::sync::Notify;
 
 use crate::private;
+pub(super) use crate::volume::is_full;
 
-/// Bytes written to an incomplete file between two syncs and checks of free space. Bounds the duration of the last
-/// sync.
+/// Bytes written to an incomplete file between two syncs. Bounds the duration of the last sync.
 const SYNC_EVERY: u64 = 16 << 20;
 
-const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 64 << 10;
 
 const PART: &str = "part";
 const FETCH: &str = "fetch";
@@ -31,10 +32,32 @@ const CORRUPT: &str = "damaged";
 
 pub(super) struct Directory {
     path: PathBuf,
-    /// Bytes of the disk that bodies leave free, for example for the log.
-    reserve: u64,
-    files: AtomicU64,
-    bytes: AtomicU64,
+    /// Limit of all files in bytes; see [`Directory::reserve`].
+    pub(super) quota: u64,
+    usage: Mutex<DirectoryUsage>,
+    /// Held while files are renamed, removed or counted. True once the directory is prepared.
+    names: Mutex<bool>,
+    /// Incomplete files that were dropped, with their reserved bytes.
+    abandoned: Mutex<Vec<(PathBuf, u64)>>,
+    /// Signals that there is work for [`Directory::clean`].
+    pub(super) dirty: Notify,
+}
+
+#[derive(Default)]
+struct DirectoryUsage {
+    complete_files: u64,
+    complete_bytes: u64,
+    corrupt_bytes: u64,
+    partial_bytes: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("body files have reached their quota")]
+struct OverQuota;
+
+/// Returns whether a write failed because of the directory's quota, as opposed to a full disk.
+pub(super) fn is_over_quota(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|source| source.is::<OverQuota>())
 }
 
 /// Direction in which a body is transferred.
@@ -56,41 +79,70 @@ pub(super) enum FileCheck {
 }
 
 impl Directory {
-    /// Opens or creates the directory, and removes incomplete files of a former process.
-    pub(super) fn open(path: PathBuf, reserve: u64) -> io::Result<Self> {
-        private::create_dir(&path)?;
-        if let Some(parent) = path.parent() {
+    /// Returns a directory that is created at its first use.
+    pub(super) fn new(path: PathBuf, quota: u64) -> Self {
+        let (usage, names, abandoned, dirty) = Default::default();
+        Self { path, quota, usage, names, abandoned, dirty }
+    }
+
+    /// Prepares the directory if necessary, and removes abandoned files.
+    pub(super) fn clean(&self) -> io::Result<()> {
+        self.lock_clean().map(drop)
+    }
+
+    fn lock_clean(&self) -> io::Result<MutexGuard<'_, bool>> {
+        let mut is_prepared = self.names.lock();
+        if !*is_prepared {
+            self.prepare()?;
+            *is_prepared = true;
+        }
+        let abandoned = std::mem::take(&mut *self.abandoned.lock());
+        for (path, bytes) in abandoned {
+            if let Err(error) = private::if_exists(std::fs::remove_file(&path)) {
+                tracing::warn!(?path, %error, "failed to remove an incomplete body; it is removed at the next start");
+            }
+            self.usage.lock().partial_bytes -= bytes;
+        }
+        Ok(is_prepared)
+    }
+
+    /// Creates the directory, and removes incomplete files of a former process.
+    fn prepare(&self) -> io::Result<()> {
+        private::create_dir(&self.path)?;
+        if let Some(parent) = self.path.parent() {
             private::sync_dir(parent)?;
         }
-        for entry in std::fs::read_dir(&path)? {
-            let name = PathBuf::from(entry?.file_name());
-            if [PART, FETCH].iter().any(|suffix| name.extension().is_some_and(|found| found == *suffix)) {
-                private::if_exists(std::fs::remove_file(path.join(name)))?;
+        for entry in std::fs::read_dir(&self.path)? {
+            let path = entry?.path();
+            if [PART, FETCH].iter().any(|suffix| path.extension().is_some_and(|found| found == *suffix)) {
+                private::if_exists(std::fs::remove_file(path))?;
             } else {
-                private::restrict(&path.join(name))?;
+                private::restrict(&path)?;
             }
         }
-        let dir = Self { path, reserve, files: AtomicU64::new(0), bytes: AtomicU64::new(0) };
-        for bytes in dir.list()?.into_values() {
-            dir.count(bytes);
-        }
-        Ok(dir)
+        self.recount().map(drop)
     }
 
     /// The number of complete bodies, and their bytes.
     pub(super) fn totals(&self) -> (u64, u64) {
-        (self.files.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        let usage = self.usage.lock();
+        (usage.complete_files, usage.complete_bytes)
     }
 
-    /// Bytes that may still be written here.
-    pub(super) fn room(&self) -> io::Result<u64> {
-        let disk = rustix::fs::statvfs(&self.path)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.reserve))
-    }
-
-    /// Complete bodies with their sizes.
+    /// Lists complete bodies with their sizes. Corrects the totals, which a restore or an operator may have outdated.
     pub(super) fn list(&self) -> io::Result<BTreeMap<RequestId, u64>> {
-        self.each(|name| name.to_str().and_then(RequestId::parse))
+        let _names = self.lock_clean()?;
+        self.recount()
+    }
+
+    fn recount(&self) -> io::Result<BTreeMap<RequestId, u64>> {
+        let files = self.each(|name| name.to_str().and_then(RequestId::parse))?;
+        let corrupt = self.list_corrupt()?;
+        let mut usage = self.usage.lock();
+        usage.complete_files = files.len() as u64;
+        usage.complete_bytes = files.values().sum();
+        usage.corrupt_bytes = corrupt.values().sum();
+        Ok(files)
     }
 
     /// Corrupt files that were set aside, with their sizes.
@@ -141,15 +193,10 @@ impl Directory {
 
     /// Renames a corrupt file. It is kept until its request is done, as it may be the only copy.
     pub(super) fn set_aside(&self, id: RequestId) -> io::Result<()> {
-        let moved = std::fs::metadata(self.whole(id)).and_then(|metadata| {
-            std::fs::rename(self.whole(id), self.named(id, CORRUPT))?;
-            Ok(metadata.len())
-        });
+        let _names = self.lock_clean()?;
         // Another task may have done it already.
-        if let Some(bytes) = private::if_exists(moved)? {
-            self.discount(bytes);
-        }
-        Ok(())
+        private::if_exists(std::fs::rename(self.whole(id), self.named(id, CORRUPT)))?;
+        self.recount().map(drop)
     }
 
     /// Reads up to `max` bytes at `offset`. Returns `None` if there is no such file.
@@ -163,6 +210,7 @@ impl Directory {
 
     /// Removes a body, if it is there.
     pub(super) fn remove(&self, id: RequestId) -> io::Result<()> {
+        let _names = self.lock_clean()?;
         private::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
         let path = self.whole(id);
         let removed = std::fs::metadata(&path).and_then(|metadata| {
@@ -175,6 +223,15 @@ impl Directory {
         Ok(())
     }
 
+    /// Moves complete and synced bodies here from another directory of the volume, as far as it has them.
+    pub(super) fn adopt(&self, from: &Path, mut ids: impl Iterator<Item = RequestId>) -> io::Result<()> {
+        let _names = self.lock_clean()?;
+        let rename = |id: RequestId| std::fs::rename(from.join(id.to_string()), self.whole(id));
+        let moved = ids.try_for_each(|id| private::if_exists(rename(id)).map(drop));
+        self.recount().and(moved)?;
+        private::sync_dir(&self.path)
+    }
+
     fn whole(&self, id: RequestId) -> PathBuf {
         self.path.join(id.to_string())
     }
@@ -183,33 +240,46 @@ impl Directory {
         self.path.join(format!("{id}.{suffix}"))
     }
 
-    fn count(&self, bytes: u64) {
-        self.files.fetch_add(1, Ordering::Relaxed);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    /// Gives an incomplete file of `bytes` its final name.
+    fn complete(&self, id: RequestId, partial: &Path, bytes: u64) -> io::Result<()> {
+        let _names = self.names.lock();
+        // The body may have arrived another way meanwhile.
+        let former = std::fs::metadata(self.whole(id));
+        std::fs::rename(partial, self.whole(id))?;
+        if let Ok(former) = former {
+            self.discount(former.len());
+        }
+        let mut usage = self.usage.lock();
+        usage.partial_bytes -= bytes;
+        usage.complete_bytes += bytes;
+        usage.complete_files += 1;
+        Ok(())
     }
 
     fn discount(&self, bytes: u64) {
-        self.files.fetch_sub(1, Ordering::Relaxed);
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let mut usage = self.usage.lock();
+        usage.complete_files = usage.complete_files.saturating_sub(1);
+        usage.complete_bytes = usage.complete_bytes.saturating_sub(bytes);
     }
 
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
-        if self.room()? > bytes {
-            return Ok(());
+    /// Accounts for bytes before they are written. Uploads leave a quarter of the quota to fetches. Those are never
+    /// rejected: their requests are acknowledged, and the limits of the queue bound them.
+    fn reserve(&self, bytes: u64, transfer: Transfer) -> Result<(), OverQuota> {
+        let mut usage = self.usage.lock();
+        let used = usage.complete_bytes + usage.corrupt_bytes + usage.partial_bytes;
+        if transfer == Transfer::Pushed && used + bytes > self.quota / 4 * 3 {
+            return Err(OverQuota);
         }
-        let text = format!("it would leave less than {} bytes free, which are kept for the log", self.reserve);
-        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+        usage.partial_bytes += bytes;
+        Ok(())
     }
 }
 
-pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// An incomplete body. Its file is removed if it is dropped before `finish`.
+/// An incomplete body. If it is dropped before `finish`, [`Directory::clean`] removes its file.
 pub(super) struct PartialBody {
     dir: Arc<Directory>,
     id: RequestId,
+    transfer: Transfer,
     path: PathBuf,
     file: File,
     hash: Context,
@@ -219,14 +289,14 @@ pub(super) struct PartialBody {
 }
 
 impl PartialBody {
-    /// Creates the file if the disk has room for `expected` bytes, the length of the body as far as it is known.
-    pub(super) fn create(dir: &Arc<Directory>, id: RequestId, coming: Transfer, expected: u64) -> io::Result<Self> {
-        dir.check_room(expected)?;
-        let path = dir.named(id, if coming == Transfer::Pushed { PART } else { FETCH });
+    pub(super) fn create(dir: &Arc<Directory>, id: RequestId, transfer: Transfer) -> io::Result<Self> {
+        dir.clean()?;
+        let path = dir.named(id, if transfer == Transfer::Pushed { PART } else { FETCH });
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(Self {
             dir: Arc::clone(dir),
             id,
+            transfer,
             path,
             file,
             hash: Context::new(&SHA256),
@@ -240,13 +310,14 @@ impl PartialBody {
         self.written
     }
 
+    /// Appends data. After a failure the body must be dropped.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.dir.reserve(bytes.len() as u64, self.transfer).map_err(io::Error::other)?;
+        self.written += bytes.len() as u64;
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
-        self.written += bytes.len() as u64;
         self.unsynced += bytes.len() as u64;
         if self.unsynced >= SYNC_EVERY {
-            self.dir.check_room(0)?;
             self.file.sync_data()?;
             self.unsynced = 0;
         }
@@ -264,15 +335,8 @@ impl PartialBody {
     pub(super) fn finish(mut self) -> io::Result<BodyFile> {
         let content = self.content();
         self.file.sync_all()?;
-        let path = self.dir.whole(self.id);
-        // The body may have arrived another way meanwhile.
-        let former = std::fs::metadata(&path).map(|metadata| metadata.len());
-        std::fs::rename(&self.path, &path)?;
+        self.dir.complete(self.id, &self.path, self.written)?;
         self.is_finished = true;
-        if let Ok(bytes) = former {
-            self.dir.discount(bytes);
-        }
-        self.dir.count(content.bytes);
         private::sync_dir(&self.dir.path)?;
         Ok(content)
     }
@@ -280,11 +344,9 @@ impl PartialBody {
 
 impl Drop for PartialBody {
     fn drop(&mut self) {
-        if self.is_finished {
-            return;
-        }
-        if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::warn!(file = %self.path.display(), %error, "failed to remove an incomplete body; it is removed at the next start");
+        if !self.is_finished {
+            self.dir.abandoned.lock().push((std::mem::take(&mut self.path), self.written));
+            self.dir.dirty.notify_one();
         }
     }
 }
@@ -297,9 +359,9 @@ mod tests {
         RequestId([number; 16])
     }
 
-    fn dir(reserve: u64) -> (tempfile::TempDir, Arc<Directory>) {
+    fn dir(quota: u64) -> (tempfile::TempDir, Arc<Directory>) {
         let scratch = tempfile::tempdir().unwrap();
-        let dir = Directory::open(scratch.path().join("bodies"), reserve).unwrap();
+        let dir = Directory::new(scratch.path().join("bodies"), quota);
         (scratch, Arc::new(dir))
     }
 
@@ -311,15 +373,15 @@ mod tests {
     }
 
     fn put(dir: &Arc<Directory>, id: RequestId, bytes: &[u8]) -> BodyFile {
-        let mut part = PartialBody::create(dir, id, Transfer::Pushed, bytes.len() as u64).unwrap();
+        let mut part = PartialBody::create(dir, id, Transfer::Pushed).unwrap();
         part.append(bytes).unwrap();
         part.finish().unwrap()
     }
 
     #[test]
     fn a_complete_file_is_named_after_its_request() {
-        let (scratch, dir) = dir(0);
-        let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap();
+        let (scratch, dir) = dir(u64::MAX);
+        let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap();
         part.append(b"ab").unwrap();
         part.append(b"c").unwrap();
         assert_eq!((part.written(), names(&scratch)), (3, vec![format!("{}.part", id(1))]));
@@ -344,21 +406,23 @@ mod tests {
 
     #[test]
     fn removes_incomplete_files() {
-        let (scratch, dir) = dir(0);
-        drop(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
+        let (scratch, dir) = dir(u64::MAX);
+        drop(PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap());
+        dir.clean().unwrap();
         assert_eq!(names(&scratch), [""; 0]);
         // The next start removes those of a killed process.
         let whole = put(&dir, id(2), b"whole");
-        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Pushed, 0).unwrap());
-        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched, 0).unwrap());
-        let dir = Directory::open(scratch.path().join("bodies"), 0).unwrap();
+        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap());
+        std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched).unwrap());
+        let dir = Directory::new(scratch.path().join("bodies"), 0);
+        dir.clean().unwrap();
         assert_eq!((names(&scratch), dir.totals()), (vec![id(2).to_string()], (1, 5)));
         assert!(dir.has(id(2), whole).unwrap());
     }
 
     #[test]
     fn detects_a_flipped_bit_and_sets_the_file_aside() {
-        let (scratch, dir) = dir(0);
+        let (scratch, dir) = dir(u64::MAX);
         let file = put(&dir, id(1), &[7; 1000]);
         let path = scratch.path().join("bodies").join(id(1).to_string());
         let mut bytes = std::fs::read(&path).unwrap();
@@ -376,10 +440,27 @@ mod tests {
     }
 
     #[test]
-    fn leaves_the_reserve_of_the_disk_free() {
+    fn the_quota_counts_all_files_and_never_stops_a_fetch() {
+        let (_scratch, dir) = dir(400);
+        let write = |number: u8, transfer: Transfer, bytes: usize| {
+            let mut part = PartialBody::create(&dir, id(number), transfer).unwrap();
+            part.append(&vec![0; bytes]).map(|()| part)
+        };
+        put(&dir, id(1), &[0; 200]);
+        let partial = write(2, Transfer::Pushed, 100).unwrap();
+        assert!(write(3, Transfer::Pushed, 1).is_err_and(|error| is_over_quota(&error) && !is_full(&error)));
+        assert!(write(3, Transfer::Fetched, 100).is_ok());
+        drop(partial);
+        dir.remove(id(1)).unwrap();
+        assert!(write(3, Transfer::Pushed, 300).is_ok());
+    }
+
+    #[test]
+    fn retries_a_directory_that_could_not_be_created() {
         let (scratch, dir) = dir(u64::MAX);
-        let refused = PartialBody::create(&dir, id(1), Transfer::Pushed, 0).err().unwrap();
-        assert!(is_full(&refused), "{refused}");
-        assert_eq!((dir.room().unwrap(), names(&scratch)), (0, Vec::new()));
+        std::fs::write(scratch.path().join("bodies"), "").unwrap();
+        assert!(dir.clean().is_err());
+        std::fs::remove_file(scratch.path().join("bodies")).unwrap();
+        assert_eq!(put(&dir, id(1), b"abc").bytes, 3);
     }
 }

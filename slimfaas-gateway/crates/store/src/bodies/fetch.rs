@@ -13,7 +13,7 @@ use slimfaas_runtime::clock;
 
 use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply};
-use super::{BodiesShared, add, blocking};
+use super::{BodiesShared, add};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -111,6 +111,7 @@ impl Drop for Claim<'_> {
 
 /// Tries one peer after the other.
 async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
+    shared.check_room(file.bytes).map_err(|error| failed(&error))?;
     let mut others = shared.others();
     // Ready peers come first, rotated by id to spread the load.
     others.sort_by_key(|peer| !peer.ready);
@@ -155,7 +156,7 @@ async fn ask(
     id: RequestId,
     file: BodyFile,
 ) -> FetchOutcome {
-    let created = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched, file.bytes)).await;
+    let created = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched)).await;
     let mut part = match created {
         Ok(part) => part,
         Err(error) => return FetchOutcome::Failed(error),
@@ -165,32 +166,20 @@ async fn ask(
         let read = ReadCall::Part { id, offset: part.written(), max: u32::try_from(wanted).unwrap_or(u32::MAX) };
         let data = match call(client, peer, read).await {
             Some(ReadReply::Part(data)) if !data.is_empty() && data.len() <= wanted => data,
-            Some(ReadReply::Part(_)) => return drop_part(part, FetchOutcome::Corrupt).await,
-            Some(ReadReply::Absent) => return drop_part(part, FetchOutcome::Absent).await,
-            Some(ReadReply::Missing(_)) | None => return drop_part(part, FetchOutcome::Unreachable).await,
+            Some(ReadReply::Part(_)) => return FetchOutcome::Corrupt,
+            Some(ReadReply::Absent) => return FetchOutcome::Absent,
+            Some(ReadReply::Missing(_)) | None => return FetchOutcome::Unreachable,
         };
-        match blocking(move || part.append(&data).map(|()| part)).await {
+        match shared.on_disk(move |_| part.append(&data).map(|()| part)).await {
             Ok(appended) => part = appended,
             Err(error) => return FetchOutcome::Failed(error),
         }
     }
     if part.content() != file {
-        return drop_part(part, FetchOutcome::Corrupt).await;
+        return FetchOutcome::Corrupt;
     }
-    match blocking(move || part.finish()).await {
+    match shared.on_disk(move |_| part.finish()).await {
         Ok(_file) => FetchOutcome::Got,
-        Err(error) => FetchOutcome::Failed(error),
-    }
-}
-
-/// Drops an incomplete body on a blocking thread, because removing a large file is slow.
-async fn drop_part(part: PartialBody, asked: FetchOutcome) -> FetchOutcome {
-    let dropped = blocking(move || {
-        drop(part);
-        Ok(())
-    });
-    match dropped.await {
-        Ok(()) => asked,
         Err(error) => FetchOutcome::Failed(error),
     }
 }

@@ -1,6 +1,6 @@
 //! Makes the directory match the state: fetches missing bodies, and removes files without a request.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use slimfaas_runtime::clock::{self, Instant};
 
 use super::fetch::{self, Missing};
 use super::wire::{ReadCall, ReadReply};
-use super::{BodiesShared, add, blocking};
+use super::{BodiesShared, add};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -25,12 +25,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a report of a missing body, to batch further reports.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// Interval between measurements of free disk space. It is short because a full disk rejects all asynchronous requests.
-const ROOM_INTERVAL: Duration = Duration::from_secs(2);
-
 /// Age at which a file without a request is removed. A file precedes its request by at most 90 seconds: the last sync
 /// and the proposal.
 const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
+
+/// Replaces [`ORPHAN_AGE`] while such files take more than an eighth of the quota, and so crowd out uploads.
+const CROWDING_ORPHAN_AGE: Duration = Duration::from_secs(2 * 60);
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -47,16 +47,15 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs until it is dropped.
 pub(super) async fn run(shared: Arc<BodiesShared>) {
-    tokio::join!(measure_room(&shared), reconcile(&shared));
+    tokio::join!(clean(&shared), reconcile(&shared), catch_up(&shared));
 }
 
-async fn measure_room(shared: &BodiesShared) {
+async fn clean(shared: &BodiesShared) {
     loop {
-        match shared.on_disk(|dir| dir.room()).await {
-            Ok(room) => shared.room.store(room, Ordering::Relaxed),
-            Err(error) => tracing::warn!(%error, "failed to measure the free disk space for request bodies"),
+        if let Err(error) = shared.on_disk(|dir| dir.clean()).await {
+            tracing::warn!(%error, "failed to prepare the directory of request bodies; will retry: check the volume");
         }
-        tokio::time::sleep(ROOM_INTERVAL).await;
+        shared.dir.dirty.notified().await;
     }
 }
 
@@ -65,7 +64,7 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
     // After a restart the state may not name the newest bodies yet. Without a leader it cannot catch up.
     let _seen = shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_ok();
     loop {
-        shared.drop_silent().await;
+        shared.drop_silent();
         let pause = match compare(shared, &mut orphans).await {
             Ok(missing) => match repair(shared, missing).await.is_empty() {
                 true => RECONCILE_INTERVAL,
@@ -88,11 +87,16 @@ async fn reconcile(shared: &Arc<BodiesShared>) {
 pub(super) struct Orphans(BTreeMap<RequestId, Instant>);
 
 impl Orphans {
-    /// Replaces the files without a request, and returns those that are old enough to be removed.
-    pub(super) fn update(&mut self, files: impl IntoIterator<Item = RequestId>, now: Instant) -> Vec<RequestId> {
+    /// Replaces the files without a request, and returns those that have had none for `age`.
+    pub(super) fn update(
+        &mut self,
+        files: impl IntoIterator<Item = RequestId>,
+        now: Instant,
+        age: Duration,
+    ) -> Vec<RequestId> {
         let former = std::mem::take(&mut self.0);
         self.0 = files.into_iter().map(|id| (id, former.get(&id).copied().unwrap_or(now))).collect();
-        let old = self.0.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= ORPHAN_AGE);
+        let old = self.0.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= age);
         old.map(|(id, _)| *id).collect()
     }
 }
@@ -102,15 +106,17 @@ impl Orphans {
 struct Differences {
     /// Bodies of queued requests that are not in the directory.
     missing: Vec<(RequestId, BodyFile)>,
-    /// Files that no queued request refers to.
-    orphans: BTreeSet<RequestId>,
+    /// Files that no queued request refers to, with their sizes.
+    orphans: BTreeMap<RequestId, u64>,
 }
 
 /// Removes old orphans, and returns the missing bodies.
 async fn compare(shared: &Arc<BodiesShared>, orphans: &mut Orphans) -> io::Result<Vec<(RequestId, BodyFile)>> {
     let of = Arc::clone(shared);
-    let found = blocking(move || of.differences()).await?;
-    let old = orphans.update(found.orphans, clock::now());
+    let found = shared.on_disk(move |_| of.differences()).await?;
+    let is_crowded = found.orphans.values().sum::<u64>() > shared.dir.quota / 8;
+    let age = if is_crowded { CROWDING_ORPHAN_AGE } else { ORPHAN_AGE };
+    let old = orphans.update(found.orphans.into_keys(), clock::now(), age);
     if !old.is_empty() {
         sweep(shared, old).await;
     }
@@ -124,7 +130,7 @@ impl BodiesShared {
         // missing.
         let (files, corrupt) = (self.dir.list()?, self.dir.list_corrupt()?);
         let mut found =
-            Differences { missing: Vec::new(), orphans: files.keys().chain(corrupt.keys()).copied().collect() };
+            Differences { missing: Vec::new(), orphans: corrupt.into_iter().chain(files.clone()).collect() };
         let mut from = RequestId([0; 16]);
         loop {
             let page = self.store.bodies(from, PAGE).map_err(io::Error::other)?;
@@ -148,7 +154,7 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
         return;
     }
     for id in old {
-        if shared.store.body(id).is_ok_and(|body| body.is_none()) {
+        if shared.named(id).await == Ok(None) {
             tracing::info!(request = %id, "removing a request body without a queued request");
             add(&shared.stats.swept);
             shared.release(id).await;
@@ -156,29 +162,29 @@ pub(super) async fn sweep(shared: &Arc<BodiesShared>, old: Vec<RequestId>) {
     }
 }
 
-/// Fetches missing bodies until this node lacks none that another one has.
-pub(super) async fn fetch_all(shared: &Arc<BodiesShared>) {
+/// Fetches every body that a peer has, whenever this node may have missed some.
+async fn catch_up(shared: &Arc<BodiesShared>) {
     loop {
-        let found = match shared.store.catch_up(CATCH_UP_TIMEOUT).await {
-            Ok(()) => lacking(shared).await,
-            Err(error) => Err(io::Error::other(error)),
-        };
-        match found {
+        let run = shared.store.until_bodies_needed().await;
+        match lacking(shared).await {
             Ok(missing) => {
                 let failures = repair(shared, missing).await;
                 if failures.iter().all(|failure| *failure == Missing::Nowhere) {
-                    return;
+                    shared.store.fetched_bodies(run);
+                    continue;
                 }
             }
             Err(error) => tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry"),
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        if shared.store.me() == run {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 }
 
 async fn lacking(shared: &Arc<BodiesShared>) -> io::Result<Vec<(RequestId, BodyFile)>> {
     let of = Arc::clone(shared);
-    Ok(blocking(move || of.differences()).await?.missing)
+    Ok(shared.on_disk(move |_| of.differences()).await?.missing)
 }
 
 /// Fetches missing bodies, and returns why some could not be fetched.
@@ -186,10 +192,15 @@ async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>)
     let total = missing.len();
     let fetches = missing.into_iter().map(|(id, file)| async move {
         // The request may be done by now.
-        if shared.store.body(id).ok().flatten() != Some(file) {
-            return None;
+        let named = shared.named(id).await;
+        if named != Ok(Some(file)) {
+            return named.err().map(|error| Missing::Failed(error.to_string()));
         }
-        fetch::obtain(shared, id, file).await.err()
+        let obtained = fetch::obtain(shared, id, file).await;
+        if obtained.is_ok() && shared.was_released(id) {
+            sweep(shared, vec![id]).await;
+        }
+        obtained.err()
     });
     let failures: Vec<Missing> =
         futures::stream::iter(fetches).buffer_unordered(FETCHES).filter_map(std::future::ready).collect().await;
@@ -243,12 +254,12 @@ mod tests {
         let id = |number: u8| RequestId([number; 16]);
         let (mut orphans, start) = (Orphans::default(), clock::now());
         let minutes = |minutes: u64| start + Duration::from_secs(60 * minutes);
-        assert_eq!(orphans.update([id(1), id(2)], start), []);
-        assert_eq!(orphans.update([id(1)], minutes(10)), []);
+        assert_eq!(orphans.update([id(1), id(2)], start, ORPHAN_AGE), []);
+        assert_eq!(orphans.update([id(1)], minutes(10), ORPHAN_AGE), []);
         // File 2 had a request meanwhile, so its age starts again.
-        assert_eq!(orphans.update([id(1), id(2)], minutes(14)), []);
-        assert_eq!(orphans.update([id(1), id(2)], minutes(15)), [id(1)]);
-        assert_eq!(orphans.update([id(2)], minutes(28)), []);
-        assert_eq!(orphans.update([id(2)], minutes(29)), [id(2)]);
+        assert_eq!(orphans.update([id(1), id(2)], minutes(14), ORPHAN_AGE), []);
+        assert_eq!(orphans.update([id(1), id(2)], minutes(15), ORPHAN_AGE), [id(1)]);
+        assert_eq!(orphans.update([id(2)], minutes(28), ORPHAN_AGE), []);
+        assert_eq!(orphans.update([id(2)], minutes(29), ORPHAN_AGE), [id(2)]);
     }
 }

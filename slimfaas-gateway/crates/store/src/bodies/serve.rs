@@ -12,9 +12,9 @@ use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{PeerService, ServiceError, ServiceFuture};
 use slimfaas_runtime::clock::{self, Tick};
 
-use super::dir::{FileCheck, PartialBody, Transfer, is_full};
+use super::dir::{FileCheck, PartialBody, Transfer, is_full, is_over_quota};
 use super::wire::{PART_BYTES, ReadCall, ReadReply, WriteCall, WriteReply};
-use super::{BodiesShared, blocking, fetch, maintenance};
+use super::{BodiesShared, fetch, maintenance};
 
 /// Maximum number of bodies that peers send concurrently. Each peer sends at most `UPLOADS_MAX`.
 const INCOMING_MAX: usize = 512;
@@ -51,6 +51,7 @@ impl PeerService for BodyWrites {
             match written {
                 Ok(written) => Ok(written.encode()),
                 Err(error) if is_full(&error) => Ok(WriteReply::Full.encode()),
+                Err(error) if is_over_quota(&error) => Ok(WriteReply::OverQuota.encode()),
                 Err(error) => {
                     tracing::warn!(%error, "failed to write the body of a queued request");
                     Err(ServiceError(error.to_string()))
@@ -83,10 +84,11 @@ impl IncomingBody {
         expected: u64,
         data: &[u8],
     ) -> io::Result<WriteReply> {
+        shared.check_room(expected.saturating_sub(offset))?;
         let mut coming = self.part.lock();
         let end = offset.saturating_add(data.len() as u64);
         if coming.is_none() && offset == 0 {
-            *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed, expected)?);
+            *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
         }
         let Some(part) = &mut *coming else { return Ok(WriteReply::Unknown) };
         let done = WriteReply::Done { node: shared.node() };
@@ -114,6 +116,11 @@ impl IncomingBody {
         Ok(WriteReply::Done { node: shared.node() })
     }
 
+    /// Drops the incomplete file. Blocks until a write in progress has ended.
+    pub(super) fn abort(&self) {
+        *self.part.lock() = None;
+    }
+
     fn touch(&self) {
         self.touched.store(Tick::of(clock::now()).0, Ordering::Relaxed);
     }
@@ -127,7 +134,12 @@ impl BodiesShared {
     async fn take(self: &Arc<Self>, id: RequestId, offset: u64, expected: u64, data: Bytes) -> io::Result<WriteReply> {
         let Some(incoming) = self.incoming(id, offset) else { return Ok(WriteReply::Unknown) };
         let shared = Arc::clone(self);
-        blocking(move || incoming.take(&shared, id, offset, expected, &data)).await
+        let taken = self.on_disk(move |_| incoming.take(&shared, id, offset, expected, &data)).await;
+        if taken.is_err() {
+            // The peer sends no more, so a delivery must not wait for the rest.
+            self.incoming.lock().remove(&id);
+        }
+        taken
     }
 
     /// The incoming body with this id. A first part begins one.
@@ -137,7 +149,7 @@ impl BodiesShared {
             known.touch();
             return Some(Arc::clone(known));
         }
-        if offset != 0 || all.len() >= INCOMING_MAX {
+        if offset != 0 || all.len() >= INCOMING_MAX || self.was_released(id) {
             return None;
         }
         let incoming = Arc::new(IncomingBody { part: Mutex::default(), touched: AtomicU64::new(0) });
@@ -149,7 +161,7 @@ impl BodiesShared {
     async fn finish(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<WriteReply> {
         let known = self.incoming.lock().get(&id).cloned();
         let shared = Arc::clone(self);
-        let finished = blocking(move || {
+        let finished = self.on_disk(move |_| {
             let written = match &known {
                 Some(incoming) => incoming.finish(&shared, file),
                 None => Ok(WriteReply::Unknown),
@@ -168,21 +180,11 @@ impl BodiesShared {
     }
 
     async fn discard(self: &Arc<Self>, id: RequestId) -> io::Result<WriteReply> {
-        let known = self.incoming.lock().remove(&id);
-        let shared = Arc::clone(self);
-        let discarded = blocking(move || {
-            if let Some(incoming) = known {
-                drop(incoming.part.lock().take());
-            }
-            // If the state cannot be read, the body is kept.
-            if shared.store.body(id).is_ok_and(|body| body.is_none()) {
-                shared.dir.remove(id)?;
-            }
-            Ok(WriteReply::Done { node: shared.node() })
-        });
-        let discarded = discarded.await;
-        self.settled.notify_waiters();
-        discarded
+        // If the state cannot be read, the body is kept.
+        if self.named(id).await == Ok(None) {
+            self.release(id).await;
+        }
+        Ok(WriteReply::Done { node: self.node() })
     }
 
     async fn read_part(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
@@ -194,7 +196,7 @@ impl BodiesShared {
     /// Verifies a file after a peer reported it as corrupt.
     async fn verify(self: &Arc<Self>, id: RequestId, file: BodyFile) -> io::Result<ReadReply> {
         // Files that no request names are ignored.
-        if self.store.body(id).ok().flatten() != Some(file) {
+        if self.named(id).await != Ok(Some(file)) {
             return Ok(ReadReply::Absent);
         }
         if let FileCheck::Corrupt = self.on_disk(move |dir| dir.verify(id, file)).await? {
@@ -210,23 +212,8 @@ impl BodiesShared {
     }
 
     /// Removes incoming bodies whose peers are silent.
-    pub(super) async fn drop_silent(&self) {
-        let mut forgotten = Vec::new();
-        self.incoming.lock().retain(|_, incoming| {
-            let keeps = incoming.silence() < SILENCE_MAX;
-            forgotten.extend((!keeps).then(|| Arc::clone(incoming)));
-            keeps
-        });
-        if forgotten.is_empty() {
-            return;
-        }
-        let _removed = blocking(move || {
-            drop(forgotten);
-            Ok(())
-        })
-        .await
-        .is_ok();
-        self.settled.notify_waiters();
+    pub(super) fn drop_silent(&self) {
+        self.incoming.lock().retain(|_, incoming| incoming.silence() < SILENCE_MAX);
     }
 }
 

@@ -15,9 +15,9 @@ use slimfaas_runtime::clock;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::dir::{PartialBody, Transfer, is_full};
+use super::dir::{PartialBody, Transfer, is_full, is_over_quota};
 use super::wire::{self, PART_BYTES, PART_HEAD_BYTES, WriteCall, WriteReply};
-use super::{BodiesShared, UploadFailure, add, blocking};
+use super::{BodiesShared, UploadFailure, add};
 
 /// Maximum wait for one of the `UPLOADS_MAX` permits.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,6 +57,9 @@ pub enum UploadError {
     /// No upload permit became free in time.
     #[error("too many uploads are in progress")]
     Busy,
+    /// The body files of this node, or of too many peers, have reached their quota.
+    #[error("body files have reached their quota")]
+    OverQuota,
     /// The disk of this node, or of too many peers, has reached its reserve.
     #[error("the disk is nearly full")]
     Full,
@@ -104,7 +107,7 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// Fails if the disk is full or failing, or if a majority can no longer store the body.
+    /// Fails if the quota is reached, the disk is full or failing, or a majority can no longer store the body.
     pub async fn write(&mut self, data: Bytes) -> Result<(), UploadError> {
         match self.pieces.send(Piece::Data(data)).await {
             Ok(()) => Ok(()),
@@ -116,10 +119,14 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// Fails if the disk is full or failing, or if no majority has stored the body.
+    /// Fails if the quota is reached, the disk is full or failing, or no majority has stored the body.
     pub async fn finish(mut self) -> Result<StoredBody, UploadError> {
-        let _ended = self.pieces.send(Piece::End).await.is_err();
-        self.end().await
+        let stored = async {
+            let _ended = self.pieces.send(Piece::End).await.is_err();
+            self.end().await
+        };
+        // The disk may hang, and the caller holds memory that cannot be revoked.
+        tokio::time::timeout(2 * FINISH_TIMEOUT, stored).await.unwrap_or(Err(UploadError::Failed))
     }
 
     async fn end(&mut self) -> Result<StoredBody, UploadError> {
@@ -157,7 +164,8 @@ async fn try_begin(shared: &Arc<BodiesShared>, id: RequestId, expected: u64) -> 
     if !is_majority_possible(shared) {
         return Err(UploadError::NoMajority);
     }
-    let part = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed, expected)).await;
+    shared.check_room(expected).map_err(|error| failed(&error))?;
+    let part = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed)).await;
     let part = part.map_err(|error| failed(&error))?;
     let (pieces, pieces_out) = mpsc::channel(1);
     let (done, done_out) = oneshot::channel();
@@ -233,11 +241,13 @@ async fn write(
 ) -> Result<PartialBody, UploadError> {
     let payload = std::mem::take(buffer).freeze();
     let data = payload.slice(PART_HEAD_BYTES..);
-    let local = blocking(move || part.append(&data).map(|()| part));
+    let shared = Arc::clone(&copies.shared);
+    shared.check_room(0).map_err(|error| failed(&error))?;
+    let local = shared.on_disk(move |_| part.append(&data).map(|()| part));
     let (written, ()) = tokio::join!(local, copies.send(&payload));
     let part = written.map_err(|error| failed(&error))?;
     if copies.majority(None) == Majority::Impossible {
-        return Err(copies.no_majority());
+        return Err(copies.failure);
     }
     *buffer = WriteCall::part(id, part.written(), expected);
     Ok(part)
@@ -246,12 +256,16 @@ async fn write(
 async fn finish(copies: &mut BodyCopies, id: RequestId, part: PartialBody) -> Result<BodyFile, UploadError> {
     let file = part.content();
     let end = WriteCall::Finish { id, file }.encode();
-    let (finished, ()) = tokio::join!(blocking(move || part.finish()), copies.send(&end));
+    let shared = Arc::clone(&copies.shared);
+    let (finished, ()) = tokio::join!(shared.on_disk(move |_| part.finish()), copies.send(&end));
     finished.map_err(|error| failed(&error))?;
-    if copies.reach_majority().await { Ok(file) } else { Err(copies.no_majority()) }
+    if copies.reach_majority().await { Ok(file) } else { Err(copies.failure) }
 }
 
 fn failed(error: &io::Error) -> UploadError {
+    if is_over_quota(error) {
+        return UploadError::OverQuota;
+    }
     if is_full(error) {
         return UploadError::Full;
     }
@@ -262,7 +276,7 @@ fn failed(error: &io::Error) -> UploadError {
 impl UploadError {
     fn as_failure(self) -> UploadFailure {
         match self {
-            Self::Busy => UploadFailure::Busy,
+            Self::Busy | Self::OverQuota => UploadFailure::Busy,
             Self::Full => UploadFailure::Full,
             Self::NoMajority => UploadFailure::NotStored,
             Self::Failed => UploadFailure::Failed,
@@ -306,8 +320,8 @@ struct BodyCopies {
     open: BTreeMap<SocketAddr, BodyCopy>,
     addresses: Vec<SocketAddr>,
     stored: BTreeSet<u64>,
-    /// True if a peer's disk is full.
-    is_full: bool,
+    /// Error to report without a majority: the reason that a peer gave last, if any.
+    failure: UploadError,
 }
 
 struct BodyCopy {
@@ -327,7 +341,7 @@ impl BodyCopies {
             open: BTreeMap::new(),
             addresses: Vec::new(),
             stored: BTreeSet::new(),
-            is_full: false,
+            failure: UploadError::NoMajority,
         };
         let Some(client) = &shared.client else { return copies };
         for peer in shared.others() {
@@ -339,10 +353,6 @@ impl BodyCopies {
             copies.addresses.push(to);
         }
         copies
-    }
-
-    fn no_majority(&self) -> UploadError {
-        if self.is_full { UploadError::Full } else { UploadError::NoMajority }
     }
 
     /// Gives a part, or the end, to each peer, and drops peers that lag too much.
@@ -423,7 +433,8 @@ impl BodyCopies {
             Some(WriteReply::Done { node }) => {
                 self.stored.insert(node);
             }
-            Some(WriteReply::Full) => self.is_full = true,
+            Some(WriteReply::Full) => self.failure = UploadError::Full,
+            Some(WriteReply::OverQuota) => self.failure = UploadError::OverQuota,
             Some(WriteReply::Unknown) | None => {}
         }
     }

@@ -31,6 +31,8 @@ pub(super) enum WriteReply {
     Full,
     /// The peer does not have the preceding parts.
     Unknown,
+    /// The peer's body files have reached their quota.
+    OverQuota,
 }
 
 /// Calls of `CallKind::BodyRead`.
@@ -110,6 +112,7 @@ impl WriteReply {
             }
             Self::Full => writer.byte(1),
             Self::Unknown => writer.byte(2),
+            Self::OverQuota => writer.byte(3),
         }
         writer.0.into()
     }
@@ -120,6 +123,7 @@ impl WriteReply {
             0 => Self::Done { node: reader.fixed()? },
             1 => Self::Full,
             2 => Self::Unknown,
+            3 => Self::OverQuota,
             _ => return Err(DecodeError("has an unknown kind of answer")),
         };
         reader.end()?;

@@ -4,6 +4,9 @@
 //! two followers with close timeouts then collided in one election after the other. Here every timeout is drawn anew.
 //! And of two candidates, the one with more of the log goes first: the other cannot win, and each of its attempts takes
 //! a term in which the first one cannot win either.
+//!
+//! An election takes three syncs in sequence. Timeouts therefore do not run while this node writes, allow for the speed
+//! of its disk, and grow after failed attempts, as the disks of its peers may be slower.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +18,11 @@ use rand::RngCore;
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::Notify;
 
+use super::shared::StoreShared;
 use super::types::{Entropy, LogId, Types};
 
-/// A node rejects vote requests for this long after its last contact with a leader. Three and a half heartbeats
-/// tolerate a disk sync of 250 ms.
+/// A node rejects vote requests for this long after its last contact with a leader. It is three and a half
+/// heartbeats.
 pub(super) const LEASE: Duration = Duration::from_millis(350);
 
 /// Margin added to the lease, because peers last heard from the leader at slightly different times.
@@ -30,6 +34,12 @@ const TIMEOUT_SPREAD: Duration = Duration::from_millis(250);
 /// Minimum wait for votes before the next attempt.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(150);
 
+/// A write that ends this long after the start of a timeout starts it again.
+const SLOW_WRITE: Duration = Duration::from_millis(50);
+
+/// Timeouts double with each further attempt, up to this many times.
+const DOUBLINGS_MAX: u32 = 3;
+
 /// A timer that fires this late means that the process was suspended, and received no heartbeats. The election timeout
 /// starts again.
 const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
@@ -39,6 +49,8 @@ const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
 pub(super) struct ElectionState {
     /// Last contact with a leader, or with a candidate that will be one.
     leader_seen: Mutex<Option<Instant>>,
+    /// Last contact with an elected leader or, as the leader, with a majority.
+    contact: Mutex<Option<Instant>>,
     /// Last time that a peer turned out to have a more recent log.
     behind: Mutex<Option<Instant>>,
     /// Signals that a competing candidate has a less recent log.
@@ -46,7 +58,24 @@ pub(super) struct ElectionState {
 }
 
 impl ElectionState {
-    pub(super) fn saw_leader(&self) {
+    /// Records a call of the current leader.
+    pub(super) fn heard_from_leader(&self) {
+        self.saw_leader();
+        *self.contact.lock() = Some(clock::now());
+    }
+
+    /// Records when a majority last answered this node as their leader, and returns the last contact.
+    pub(super) fn heard_from_quorum(&self, at: Option<Instant>) -> Option<Instant> {
+        let mut contact = self.contact.lock();
+        *contact = at.max(*contact);
+        *contact
+    }
+
+    pub(super) fn last_contact(&self) -> Option<Instant> {
+        *self.contact.lock()
+    }
+
+    fn saw_leader(&self) {
         *self.leader_seen.lock() = Some(clock::now());
     }
 
@@ -102,25 +131,36 @@ enum ElectionPhase {
     Candidate,
 }
 
-fn election_timeout(phase: ElectionPhase, random: u64) -> Duration {
-    let spread = u64::try_from(TIMEOUT_SPREAD.as_micros()).expect("less than a second");
+/// Returns the factor of timeouts after this many elections that this node started without a leader resulting.
+fn backoff(attempts: u32) -> u32 {
+    1 << attempts.saturating_sub(1).min(DOUBLINGS_MAX)
+}
+
+fn election_timeout(phase: ElectionPhase, attempts: u32, sync_time: Duration, random: u64) -> Duration {
+    let spread = (TIMEOUT_SPREAD + 2 * sync_time).max(backoff(attempts) * TIMEOUT_SPREAD);
+    let spread = u64::try_from(spread.as_micros()).expect("a few seconds");
     let base = match phase {
         ElectionPhase::Following => LEASE + LEASE_MARGIN,
         ElectionPhase::Candidate => VOTE_TIMEOUT,
     };
-    base + Duration::from_micros(random % spread)
+    (base + 2 * sync_time).max(backoff(attempts) * VOTE_TIMEOUT) + Duration::from_micros(random % spread)
 }
 
 /// Triggers elections while there is no contact with a leader. Returns when Raft has ended.
-pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>) {
+pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>, shared: Arc<StoreShared>) {
     let leads = || raft.metrics().borrow().current_leader == Some(node);
     let mut server = raft.server_metrics();
     let (mut since, mut phase) = (clock::now(), ElectionPhase::Following);
+    let (mut attempts, mut contact) = (0, None);
     loop {
         if server.wait_for(|now| now.current_leader != Some(node)).await.is_err() {
             return;
         }
-        let mut until = since + election_timeout(phase, Entropy.next_u64());
+        if std::mem::replace(&mut contact, state.last_contact()) != contact {
+            attempts = 0;
+        }
+        let sync_time = shared.disk.sync_time();
+        let mut until = since + election_timeout(phase, attempts, sync_time, Entropy.next_u64());
         let is_ahead = tokio::select! {
             biased;
             () = state.ahead.notified() => true,
@@ -128,7 +168,7 @@ pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>)
         };
         if phase == ElectionPhase::Candidate && !is_ahead && state.is_behind_since(since) {
             // Leaves the peer with more of the log time to win.
-            until += VOTE_TIMEOUT + TIMEOUT_SPREAD;
+            until += backoff(attempts) * (VOTE_TIMEOUT + TIMEOUT_SPREAD) + 4 * sync_time;
             tokio::time::sleep_until(until).await;
         }
         let now = clock::now();
@@ -140,8 +180,10 @@ pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>)
             (since, phase) = (seen, ElectionPhase::Following);
         } else if was_suspended || is_outdated || !is_voter() || leads() {
             (since, phase) = (now, ElectionPhase::Following);
+        } else if let Some(busy) = shared.disk.busy_until().filter(|busy| *busy > since + SLOW_WRITE && !is_ahead) {
+            since = busy;
         } else {
-            (since, phase) = (now, ElectionPhase::Candidate);
+            (since, phase, attempts) = (now, ElectionPhase::Candidate, attempts.saturating_add(1));
             if raft.trigger().elect().await.is_err() {
                 return;
             }
@@ -157,7 +199,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn timeouts_allow_for_slow_disks() {
+        let sync = Duration::from_millis(500);
+        for phase in [ElectionPhase::Following, ElectionPhase::Candidate] {
+            assert!(election_timeout(phase, 0, sync, 0) > 2 * sync, "this node's disk");
+            assert!(election_timeout(phase, 4, Duration::ZERO, 0) > 2 * sync, "a peer's disk");
+            assert!(election_timeout(phase, u32::MAX, sync, u64::MAX) < 8 * sync);
+        }
+    }
+
+    #[test]
     fn timeouts_outlast_the_lease() {
+        let election_timeout = |phase, random| election_timeout(phase, 0, Duration::ZERO, random);
         for random in [0, 1, 12_345_678, u64::MAX] {
             let first = election_timeout(ElectionPhase::Following, random);
             assert!(first > LEASE && first < LEASE + LEASE_MARGIN + TIMEOUT_SPREAD, "{first:?}");

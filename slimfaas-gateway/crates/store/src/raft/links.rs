@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_model::codec::{DecodeError, Reader, Writer};
+use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::watch;
 
 use super::elections::ElectionState;
+use crate::StoreOptions;
+use crate::status::{MemberStatus, UNSET};
 use crate::transport::{Lane, Transport, TransportError};
 
 /// First byte of a call.
@@ -22,6 +24,7 @@ pub(super) mod kind {
     pub(crate) const VOTE: u8 = 2;
     pub(crate) const SNAPSHOT: u8 = 3;
     pub(crate) const PROPOSE: u8 = 4;
+    /// Asks for the node's status. It is answered for any cluster, and while the files are closed.
     pub(crate) const HELLO: u8 = 5;
     pub(crate) const READ_INDEX: u8 = 6;
     pub(crate) const LEAVE: u8 = 7;
@@ -29,8 +32,7 @@ pub(super) mod kind {
     pub(crate) const CLOCK: u8 = 8;
 }
 
-/// Placeholder id: any node, or no cluster yet.
-pub(super) const UNSET: u64 = 0;
+const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct PeerLinks {
     pub(super) transport: Arc<dyn Transport>,
@@ -97,24 +99,19 @@ pub(super) enum CallRefusal {
     NotLeader = 3,
     Failed = 4,
     Malformed = 5,
+    /// The files are closed, or the disk hangs.
+    Unavailable = 6,
 }
 
 impl PeerLinks {
-    pub(super) fn new(
-        transport: Arc<dyn Transport>,
-        peers: watch::Receiver<Arc<[Peer]>>,
-        desired: watch::Receiver<DesiredNodes>,
-        node: u64,
-        name: Arc<str>,
-        cluster: Option<u64>,
-    ) -> Self {
+    pub(super) fn new(options: &StoreOptions, node: u64, cluster: u64) -> Self {
         Self {
-            transport,
-            peers,
-            desired,
+            transport: Arc::clone(&options.transport),
+            peers: options.peers.clone(),
+            desired: options.desired.clone(),
             node,
-            name,
-            cluster: AtomicU64::new(cluster.unwrap_or(UNSET)),
+            name: Arc::clone(&options.name),
+            cluster: AtomicU64::new(cluster),
             last_seen: Mutex::default(),
             hellos: Mutex::default(),
             is_bootstrapping: AtomicBool::new(false),
@@ -149,6 +146,14 @@ impl PeerLinks {
         let mut hellos = self.hellos.lock();
         hellos.retain(|_, (at, _)| now.saturating_duration_since(*at) <= within);
         hellos.iter().map(|(name, (_, has_log))| (name.clone(), *has_log)).collect()
+    }
+
+    /// Tells a peer this node's name and whether it has a log, and returns the peer's status.
+    pub(super) async fn hello(&self, peer: &Peer, has_log: bool) -> Option<MemberStatus> {
+        let body = (self.name.to_string(), has_log).to_row();
+        let answer = self.call_at(peer.address, UNSET, kind::HELLO, &body, HELLO_TIMEOUT).await.ok()?;
+        // Another gateway may have the address by now.
+        MemberStatus::read(&mut Reader::new(answer)).ok().filter(|status| status.name == *peer.name)
     }
 
     /// Calls a node at the current address of its name: pods return with other addresses.
@@ -191,8 +196,9 @@ impl PeerLinks {
         match answer.first() {
             Some(0) => Ok(answer.slice(1..)),
             Some(1) => refused("is another node than before, and not a member yet"),
-            Some(2) => refused("belongs to another cluster: remove its data, or remove it from this one"),
+            Some(2) => refused("belongs to another cluster"),
             Some(3) => refused("is not the leader"),
+            Some(6) => refused("cannot use its disk"),
             Some(5) => {
                 Err(RaftCallError::Unsupported(format!("peer at {address} has a version that rejects the call")))
             }

@@ -4,7 +4,7 @@
 //! synced it, so that every commit waits for two disks in sequence. Here, entries that this node appends as the leader
 //! are reported as written at once. This is safe because no effect of counting the leader leaves this node before its
 //! disk has synced:
-//! - replies and effects of applied entries are released only once the entries are durable here (`writer.rs`);
+//! - entries are applied, and so answered, only once they are durable here (`writer.rs`);
 //! - the commit index sent to followers never exceeds what is durable here (`network.rs`);
 //! - votes go through the same writer in order, so a former leader's log is durable before it votes or follows in
 //!   another term;
@@ -19,26 +19,17 @@ use std::sync::Arc;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageIOError};
 use parking_lot::Mutex;
-use redb::{Database, ReadableDatabase};
 
-use super::database::{self, row};
-use super::logfile::LogFile;
+use super::log_database::LogDatabase;
 use super::shared::StoreShared;
 use super::types::{LogEntry, LogId, StorageError, Types, Vote};
 use super::wire;
-use super::writer::{Job, WriterHandle};
-use crate::state::tables::{self, TableError};
-
-/// Bytes of durable entries that stay in memory, to be applied and for followers with little lag.
-const CACHE_BYTES: usize = 8 << 20;
-
-/// Approximate maximum bytes of entries in one call to a follower.
-const SEND_BYTES: usize = 2 << 20;
+use super::writer::{Job, LogChange, StateChange, WriterHandle};
 
 #[derive(Clone)]
 pub(super) struct RaftLog {
     me: u64,
-    file: Arc<LogFile>,
+    database: Arc<LogDatabase>,
     disk: Arc<WriterHandle>,
     shared: Arc<StoreShared>,
     memory: Arc<Mutex<LogCache>>,
@@ -46,6 +37,7 @@ pub(super) struct RaftLog {
 
 /// The tail of the log in memory, including all entries that are not durable yet.
 struct LogCache {
+    /// The last entry that openraft knows to be purged. The writer purges first.
     purged: Option<LogId>,
     last: Option<LogId>,
     entries: BTreeMap<u64, LogEntry>,
@@ -53,23 +45,17 @@ struct LogCache {
 }
 
 impl RaftLog {
-    pub(super) fn new(
-        file: Arc<LogFile>,
-        disk: Arc<WriterHandle>,
-        shared: Arc<StoreShared>,
-        me: u64,
-        saved: SavedLog,
-    ) -> Self {
-        let SavedLog { vote, purged, last } = saved;
-        *shared.vote.lock() = vote;
-        let memory = LogCache { purged, last: last.or(purged), entries: BTreeMap::new(), bytes: 0 };
-        Self { me, file, disk, shared, memory: Arc::new(Mutex::new(memory)) }
+    pub(super) fn new(database: Arc<LogDatabase>, disk: Arc<WriterHandle>, shared: Arc<StoreShared>, me: u64) -> Self {
+        let (purged, last) = (*shared.purged.borrow(), *shared.durable.borrow());
+        let memory = LogCache { purged, last, entries: BTreeMap::new(), bytes: 0 };
+        Self { me, database, disk, shared, memory: Arc::new(Mutex::new(memory)) }
     }
 
-    /// Entries in order and without a gap, from the first that is not purged, up to about `bytes_max`.
-    fn read(&self, from: u64, below: u64, bytes_max: usize) -> tables::Result<Vec<LogEntry>> {
-        // Memory first: entries are evicted only after they were written to the file.
-        let (cached, from, end) = {
+    /// Reads consecutive entries up to about `bytes_max`, from the first that openraft has not purged. If the writer
+    /// has purged that one, only cached entries are returned.
+    async fn read(&self, from: u64, below: u64, bytes_max: usize) -> Result<Vec<LogEntry>, StorageError> {
+        // Memory first: entries are evicted only after they were written.
+        let (cached, stored) = {
             let memory = self.memory.lock();
             let (from, below) = (from.max(memory.purged.next_index()), below.min(memory.last.next_index()));
             if from >= below {
@@ -77,40 +63,28 @@ impl RaftLog {
             }
             let cached: Vec<LogEntry> = memory.entries.range(from..below).map(|(_, entry)| entry.clone()).collect();
             let end = cached.first().map_or(below, |entry| entry.log_id.index);
-            (cached, from, end)
+            (cached, from..end)
         };
-        let (mut entries, is_cut) =
-            if from < end { self.file.pin().entries(from, end, bytes_max)? } else { (Vec::new(), false) };
-        let mut bytes: usize = entries.iter().map(wire::entry_size).sum();
-        if !is_cut {
-            for entry in cached {
-                if bytes >= bytes_max {
-                    break;
-                }
-                bytes += wire::entry_size(&entry);
-                entries.push(entry);
+        let mut entries = Vec::new();
+        if !stored.is_empty() {
+            let (database, range) = (Arc::clone(&self.database), stored.clone());
+            entries = self.shared.blocking(move || database.entries(range, bytes_max)).await.map_err(|error| {
+                self.shared.read_failed(&error);
+                StorageIOError::read_logs(AnyError::new(&error))
+            })?;
+            if !entries.is_empty() && (entries.len() as u64) < stored.end - stored.start {
+                return Ok(entries);
             }
         }
+        let mut bytes: usize = entries.iter().map(wire::entry_size).sum();
+        for entry in cached {
+            if bytes >= bytes_max {
+                break;
+            }
+            bytes += wire::entry_size(&entry);
+            entries.push(entry);
+        }
         Ok(entries)
-    }
-}
-
-/// The log as found at the start.
-#[derive(Default)]
-pub(super) struct SavedLog {
-    pub(super) vote: Option<Vote>,
-    pub(super) purged: Option<LogId>,
-    pub(super) last: Option<LogId>,
-}
-
-impl SavedLog {
-    /// Reads the vote and the purge point. `last` is the last entry of the write-ahead log.
-    pub(super) fn read(database: &Database, last: Option<LogId>) -> tables::Result<Self> {
-        let transaction = database.begin_read().map_err(TableError::database)?;
-        let raft = transaction.open_table(database::RAFT).map_err(TableError::database)?;
-        let vote = database::read_raft_row(&raft, row::VOTE, wire::read_vote)?;
-        let purged = database::read_raft_row(&raft, row::PURGED, wire::read_log_id)?;
-        Ok(Self { vote, purged, last })
     }
 }
 
@@ -122,8 +96,8 @@ impl LogCache {
     }
 
     /// Drops the oldest durable entries until the rest fits.
-    fn evict(&mut self, durable: Option<u64>) {
-        while self.bytes > CACHE_BYTES {
+    fn evict(&mut self, durable: Option<u64>, bytes_max: usize) {
+        while self.bytes > bytes_max {
             let Some(first) = self.entries.first_entry().filter(|first| Some(*first.key()) <= durable) else { return };
             self.bytes -= wire::entry_size(&first.remove());
         }
@@ -159,24 +133,16 @@ impl RaftLogReader<Types> for RaftLog {
             Bound::Excluded(below) => *below,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, below, usize::MAX).map_err(|error| self.read_failed(&error))
+        self.read(from, below, usize::MAX).await
     }
 
-    /// Reads entries for a follower, which assumes that the first one is at `start`. A former leader may have purged
-    /// that before its last call; then nothing is returned, and openraft sends a heartbeat. openraft does not check
-    /// where the entries begin (databendlabs/openraft#1795).
+    /// Reads entries for a follower, which assumes that the first one is at `start`. If that was purged meanwhile,
+    /// nothing is returned, and openraft sends a heartbeat. openraft does not check where the entries begin
+    /// (databendlabs/openraft#1795).
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
-        let entries = self.read(start, end, SEND_BYTES).map_err(|error| self.read_failed(&error))?;
+        let entries = self.read(start, end, 2 * self.shared.budget.entry).await?;
         let is_whole = entries.first().is_some_and(|first| first.log_id.index == start);
         Ok(if is_whole { entries } else { Vec::new() })
-    }
-}
-
-impl RaftLog {
-    /// Stops the store because its log cannot be read.
-    fn read_failed(&self, error: &TableError) -> StorageError {
-        self.shared.fail(error);
-        StorageIOError::read_logs(AnyError::new(error)).into()
     }
 }
 
@@ -193,7 +159,7 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.disk.ask(|done| Job::SaveVote { vote: *vote, done }).await;
+        let saved = self.disk.ask(|done| Job::Log(LogChange::SaveVote(*vote, done))).await;
         saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
         *self.shared.vote.lock() = Some(*vote);
         Ok(())
@@ -216,7 +182,7 @@ impl RaftLogStorage<Types> for RaftLog {
     {
         let mut stored: Vec<LogEntry> = Vec::new();
         let vote = *self.shared.vote.lock();
-        let (last, is_own) = {
+        let is_own = {
             let mut memory = self.memory.lock();
             let mut is_own = true;
             for entry in entries {
@@ -224,15 +190,11 @@ impl RaftLogStorage<Types> for RaftLog {
                 is_own &= leads(self.me, vote, &entry) && !matches!(entry.payload, EntryPayload::Membership(_));
                 memory.push(entry);
             }
-            memory.evict(self.shared.durable.borrow().map(|durable| durable.index));
-            (memory.last, is_own)
-        };
-        let Some(last) = last else {
-            callback.log_io_completed(Ok(()));
-            return Ok(());
+            memory.evict(self.shared.durable.borrow().map(|durable| durable.index), self.shared.budget.log_cache);
+            is_own
         };
         let (now, later) = if is_own { (Some(callback), None) } else { (None, Some(callback)) };
-        let submitted = self.disk.submit(Job::Append { entries: stored, last, flushed: later });
+        let submitted = self.disk.submit(Job::Log(LogChange::Append { entries: stored, flushed: later }));
         submitted.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
         if let Some(callback) = now {
             callback.log_io_completed(Ok(()));
@@ -241,16 +203,15 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let before = self.read(log_id.index.saturating_sub(1), log_id.index, usize::MAX);
-        let before = before.map_err(|error| self.read_failed(&error))?;
+        let before = self.read(log_id.index.saturating_sub(1), log_id.index, usize::MAX).await?;
         let previous = before.last().map(|entry| entry.log_id);
         let last = {
             let mut memory = self.memory.lock();
             memory.retain(|index| index < log_id.index);
-            memory.last = previous.or(memory.purged);
+            memory.last = previous.or(memory.purged.max(*self.shared.purged.borrow()));
             memory.last
         };
-        let done = self.disk.ask(|done| Job::Truncate { from: log_id.index, last, done }).await;
+        let done = self.disk.ask(|done| Job::Log(LogChange::Truncate(last, done))).await;
         done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 
@@ -261,7 +222,12 @@ impl RaftLogStorage<Types> for RaftLog {
             memory.purged = memory.purged.max(Some(log_id));
             memory.last = memory.last.max(memory.purged);
         }
-        let done = self.disk.ask(|done| Job::Purge { upto: log_id, done }).await;
+        if Some(log_id) <= *self.shared.purged.borrow() {
+            return Ok(());
+        }
+        // openraft purges as soon as it has requested the installation of a snapshot. Entries that it appended before
+        // that is durable would leave a gap in the log after a crash.
+        let done = self.disk.change(StateChange::AwaitInstall(log_id)).await;
         done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 }

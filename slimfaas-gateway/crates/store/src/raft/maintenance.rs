@@ -1,9 +1,10 @@
 //! Background maintenance: registers this process in the state, fires timers, declares silent processes dead, and
-//! purges the log. Each loop returns when Raft has ended.
+//! reports purges to Raft. Each loop returns when Raft has ended.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use openraft::{LogIdOptionExt, RaftMetrics};
+use openraft::RaftMetrics;
 use slimfaas_runtime::clock::{self, Instant};
 
 use super::proposer::StoreContext;
@@ -21,7 +22,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const PURGE_TIMEOUT: Duration = Duration::from_millis(100);
+/// A process that answers, but has applied none of the entries that it lacks for this long, is declared dead too.
+const STUCK_MAX: Duration = Duration::from_secs(5);
 
 /// Registers this process in the state, at its start and whenever it was declared dead.
 pub(super) async fn register_process(context: StoreContext) {
@@ -38,7 +40,10 @@ pub(super) async fn register_process(context: StoreContext) {
         } else if context.command(Command::PeerUp(run), PROPOSE_TIMEOUT).await.is_ok() {
             // Committed; this node applies it a moment later.
             let applied = peers.wait_for(|peers| peers.contains(&run));
-            let _late = tokio::time::timeout(PROPOSE_TIMEOUT, applied).await.is_err();
+            if tokio::time::timeout(PROPOSE_TIMEOUT, applied).await.is_err() {
+                // Until then, it would not learn of the deliveries that another registration brings.
+                context.catch_up().await;
+            }
         } else {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -76,51 +81,61 @@ pub(super) async fn run_timers(context: StoreContext) {
     }
 }
 
-/// Declares silent processes dead, if this node leads.
+/// Declares processes dead that are silent or make no progress in the log, if this node leads.
 pub(super) async fn detect_dead_peers(context: StoreContext) {
     let links = &context.links;
     let mut leading_since: Option<Instant> = None;
+    // For each process that lacks entries: the last one that it has applied, and since when.
+    let mut behind: BTreeMap<PeerRun, (u64, Instant)> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !context.leads() {
             leading_since = None;
+            behind.clear();
             continue;
         }
         let since = *leading_since.get_or_insert_with(clock::now);
         let peers = context.shared.peers.borrow().clone();
-        let silent = |run: &&PeerRun| {
-            let last_seen = links.last_seen(run.node).map_or(since, |seen| seen.max(since));
-            clock::now().saturating_duration_since(last_seen) >= SILENCE_MAX
+        let (reports, now) = (context.shared.peer_reports(), clock::now());
+        let last = context.shared.committed().map_or(0, |last| last.index);
+        let lag = |run: &PeerRun| {
+            let applied = reports.iter().find(|report| report.node == run.node && report.applied < last)?.applied;
+            let unchanged = behind.get(run).filter(|(known, _)| *known == applied);
+            Some((*run, unchanged.copied().unwrap_or((applied, now))))
         };
-        for run in peers.iter().filter(|run| run.node != links.node).filter(silent) {
+        behind = peers.iter().filter_map(lag).collect();
+        let is_dead = |run: &&PeerRun| {
+            let last_seen = links.last_seen(run.node).map_or(since, |seen| seen.max(since));
+            now >= last_seen + SILENCE_MAX || behind.get(run).is_some_and(|(_, since)| now >= *since + STUCK_MAX)
+        };
+        for run in peers.iter().filter(|run| run.node != links.node).filter(is_dead) {
             tracing::warn!(node = format!("{:x}", run.node), "peer timed out; reassigning its deliveries");
             let _retried_next_time = context.command(Command::PeerDown(*run), PROPOSE_TIMEOUT).await.is_err();
         }
     }
 }
 
-/// Purges the front of the log, except for `keep_bytes` for peers that are behind. Those that lack more get a snapshot,
-/// and the log from there on is kept until they have it.
-pub(super) async fn purge_log(context: StoreContext, keep_bytes: u64) {
-    let raft = &context.raft;
+/// Tells Raft which entries the writer has purged, so that followers that lack them get a snapshot. The writer does not
+/// wait for this: openraft postpones a purge for as long as a follower is being sent the entries.
+pub(super) async fn report_purges(context: StoreContext) {
+    let (raft, mut purged) = (&context.raft, context.shared.purged.subscribe());
     loop {
-        let replicated = raft.metrics().borrow().replication.clone().unwrap_or_default();
-        let matching = |node| replicated.get(&node)?.map(|matching| matching.index);
-        let surplus = context.shared.retention.lock().surplus(keep_bytes, matching);
-        let Some(upto) = surplus else {
-            context.shared.log_step.notified().await;
-            continue;
-        };
+        let upto = *purged.borrow_and_update();
         // openraft purges only what a snapshot covers. Here a snapshot costs nothing.
-        if raft.trigger().snapshot().await.is_err() {
+        let covers = |metrics: &RaftMetrics<u64, RaftMember>| metrics.snapshot >= upto;
+        while !covers(&raft.metrics().borrow()) {
+            if raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            let _retried = raft.wait(Some(POLL_INTERVAL)).metrics(covers, "a snapshot").await.is_err();
+        }
+        if let Some(upto) = upto
+            && raft.trigger().purge_log(upto.index).await.is_err()
+        {
             return;
         }
-        let covers = |metrics: &RaftMetrics<u64, RaftMember>| metrics.snapshot.next_index() > upto;
-        let built = raft.wait(Some(PROPOSE_TIMEOUT)).metrics(covers, "a snapshot").await;
-        if built.is_ok() && raft.trigger().purge_log(upto).await.is_err() {
+        if purged.changed().await.is_err() {
             return;
         }
-        let is_purged = |metrics: &RaftMetrics<u64, RaftMember>| metrics.purged.next_index() > upto;
-        let _later = raft.wait(Some(PURGE_TIMEOUT)).metrics(is_purged, "a shorter log").await.is_err();
     }
 }

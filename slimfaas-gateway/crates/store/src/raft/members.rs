@@ -13,24 +13,21 @@ use std::time::Duration;
 
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use parking_lot::Mutex;
-use slimfaas_model::codec::Writer;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::workers::changed_or_pending;
 use tokio::sync::Notify;
 
-use super::links::{PeerLinks, UNSET, kind};
+use super::links::PeerLinks;
 use super::proposer::StoreContext;
 use super::types::{RaftMember, Types};
-use super::wire::{Hello, read_hello};
+use crate::status::{MemberStatus, ProblemKind, UNSET};
 
 /// Interval at which the leader reconciles even if no change was reported.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A learner may vote once it lacks at most this many entries.
 const LEARNER_LAG_MAX: u64 = 200;
-
-const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout of a membership change, which commits two entries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,6 +61,8 @@ impl Departures {
 struct MembershipView {
     /// The leader.
     me: u64,
+    /// The leader's name, if the membership has another: its files were moved, or restored while it was stopped.
+    new_name: Option<String>,
     voters: BTreeSet<u64>,
     /// The future voters of a change that a former leader did not complete. Until it is completed, two majorities are
     /// needed.
@@ -106,10 +105,15 @@ enum MembershipChange {
     /// Replaces the voters. Other members are removed, unless they are learners.
     Vote(BTreeSet<u64>),
     Forget(u64),
+    Rename(u64, String),
 }
 
 /// The next change that brings the members closer to the desired nodes.
 fn plan(now: &MembershipView) -> Option<MembershipChange> {
+    // Before peers join, which call the leader by its name.
+    if let Some(name) = now.new_name.as_ref().filter(|_| now.voters.len() == 1) {
+        return Some(MembershipChange::Rename(now.me, name.clone()));
+    }
     if let Some(voters) = &now.begun {
         return Some(MembershipChange::Vote(voters.clone()));
     }
@@ -147,7 +151,6 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
     let StoreContext { raft, links, .. } = &context;
     let mut peers = links.peers.clone();
     let mut desired = links.desired.clone();
-    let mut foreign = BTreeSet::new();
     loop {
         let _woken = tokio::time::timeout(RECONCILE_INTERVAL, async {
             tokio::select! {
@@ -158,14 +161,19 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
             }
         })
         .await;
-        if !context.leads() {
+        // Members that leave a replaced cluster are to join its successor.
+        if !context.leads() || context.shared.has(ProblemKind::Replaced) {
             raft.runtime_config().tick(true);
             continue;
         }
         let metrics = raft.metrics().borrow().clone();
         let listed = peers.borrow_and_update().clone();
         let desired = desired.borrow_and_update().clone();
-        let view = observe(links, &metrics, &listed, &desired, &mut foreign, departures.current()).await;
+        let mut view = observe(links, &metrics, &listed, &desired, departures.current()).await;
+        // Requests are rejected meanwhile, so a peer that cannot join is not waited for.
+        if context.shared.has(ProblemKind::AwaitingPeers) {
+            view.listed = view.present.keys().cloned().collect();
+        }
         let change = plan(&view);
         // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can sleep.
         raft.runtime_config().tick(change.is_some() || view.members.keys().ne([&view.me]));
@@ -178,14 +186,12 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
     }
 }
 
-/// Asks the listed peers for their ids, and compares them with the members. `foreign`: peers of other clusters that
-/// were logged.
+/// Asks the listed peers for their ids, and compares them with the members.
 async fn observe(
     links: &PeerLinks,
     metrics: &RaftMetrics<u64, RaftMember>,
     listed: &[Peer],
     desired: &DesiredNodes,
-    foreign: &mut BTreeSet<(String, u64)>,
     leaving: BTreeSet<u64>,
 ) -> MembershipView {
     let membership = metrics.membership_config.membership();
@@ -193,17 +199,8 @@ async fn observe(
     let others = || listed.iter().filter(|peer| peer.name != links.name);
     let mut present = BTreeMap::new();
     for peer in others() {
-        let name = peer.name.to_string();
-        match hello(links, peer, true).await {
-            Some(hello) if hello.name == name && may_join(links, &hello) => {
-                present.insert(name, hello.node);
-            }
-            Some(hello) if hello.name == name && foreign.insert((name, hello.cluster)) => {
-                let peer = hello.name;
-                tracing::warn!(peer, "peer belongs to another cluster; remove its data to let it join");
-            }
-            _ => {}
-        }
+        let status = links.hello(peer, true).await.filter(|status| may_join(links, status));
+        present.extend(status.map(|status| (status.name, status.node)));
     }
     let surplus = members.iter().filter(|(_, name)| desired.exclude(name)).map(|(node, _)| *node).collect();
     let begun = match membership.get_joint_config().as_slice() {
@@ -217,6 +214,7 @@ async fn observe(
         .map(|(node, _)| *node);
     MembershipView {
         me: links.node,
+        new_name: members.get(&links.node).filter(|name| ***name != *links.name).map(|_| links.name.to_string()),
         voters: membership.voter_ids().collect(),
         begun,
         caught_up: caught_up.collect(),
@@ -229,23 +227,17 @@ async fn observe(
 }
 
 /// A node of another cluster cannot join, whatever its name.
-fn may_join(links: &PeerLinks, hello: &Hello) -> bool {
-    hello.cluster == links.cluster() || hello.cluster == UNSET && !hello.is_initialized
-}
-
-/// Exchanges names with a peer, and whether each has a log.
-pub(super) async fn hello(links: &PeerLinks, peer: &Peer, has_log: bool) -> Option<Hello> {
-    let mut writer = Writer::default();
-    writer.text(&links.name);
-    writer.flag(has_log);
-    let answer = links.call_at(peer.address, UNSET, kind::HELLO, &writer.0, HELLO_TIMEOUT).await.ok()?;
-    read_hello(answer).ok()
+fn may_join(links: &PeerLinks, peer: &MemberStatus) -> bool {
+    peer.cluster == links.cluster() || peer.cluster == UNSET && !peer.has_log
 }
 
 async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), String> {
     let applied = match change {
         MembershipChange::AddLearner { node, name } => raft.add_learner(node, RaftMember { name }, false).await,
         MembershipChange::Vote(voters) => raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await,
+        MembershipChange::Rename(node, name) => {
+            raft.change_membership(ChangeMembers::SetNodes([(node, RaftMember { name })].into()), false).await
+        }
         MembershipChange::Forget(node) => {
             raft.change_membership(ChangeMembers::RemoveNodes([node].into()), false).await
         }
@@ -289,6 +281,12 @@ mod tests {
         check(&view("Ab", &peers), Some(MembershipChange::AddLearner { node: 3, name: "c".to_owned() }));
         check(&view("Abc", &peers), vote(&[1, 2, 3]));
         check(&view("ABC", &peers), None);
+    }
+
+    #[test]
+    fn a_sole_voter_corrects_its_name_before_peers_join() {
+        let moved = MembershipView { new_name: Some("z".to_owned()), ..view("A", &[("a", 2)]) };
+        check(&moved, Some(MembershipChange::Rename(1, "z".to_owned())));
     }
 
     #[test]

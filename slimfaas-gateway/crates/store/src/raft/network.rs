@@ -1,28 +1,38 @@
 //! openraft's calls to its peers.
 
-use std::future::Future;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::{AnyError, OptionalSend, Snapshot, StorageIOError};
+use openraft::{AnyError, OptionalSend, Snapshot};
+use parking_lot::Mutex;
 use slimfaas_model::codec::{Reader, Writer};
+use slimfaas_runtime::clock;
+use tokio::sync::Semaphore;
 
 use super::links::{PeerLinks, RaftCallError, kind};
 use super::shared::StoreShared;
-use super::snapshot::SnapshotImage;
+use super::snapshot::{self, SnapshotImage};
 use super::types::{LogId, RaftMember, Types, Vote};
 use super::wire;
-use crate::state::snapshot::SnapshotPosition;
-use crate::state::tables::TableError;
+use crate::status::ProblemKind;
+
+/// Heartbeat interval, and the shortest timeout of `AppendEntries`: a lost call is repeated before an election starts.
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
+
+/// Timeout of a vote request, and the longest one of `AppendEntries`. Both include the peer's syncs.
+const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// A call without entries reports only the commit index. It waits this long for this node's disk, so that followers
 /// apply committed entries at once instead of with the next heartbeat.
 const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A leader whose disk write takes longer sends nothing more, so that its peers elect another one.
+/// A leader whose disk write takes longer sends nothing more, so that its peers elect another one. A disk that is
+/// always slow gets the time of three more syncs.
 const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,12 +42,39 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Delay after the state could not be copied for a snapshot.
+const SPOOL_BACKOFF: Duration = Duration::from_secs(5);
+
 type RaftRpcError = RPCError<u64, RaftMember, RaftError<u64>>;
 
 #[derive(Clone)]
 pub(super) struct RaftPeers {
-    pub(super) links: Arc<PeerLinks>,
-    pub(super) shared: Arc<StoreShared>,
+    links: Arc<PeerLinks>,
+    shared: Arc<StoreShared>,
+    /// Timeouts of `AppendEntries` by the peer's name. openraft creates connections anew for each term and each read.
+    timeouts: Arc<Mutex<BTreeMap<String, Duration>>>,
+    /// The volume has room for one copy of the state.
+    snapshots: Arc<Semaphore>,
+}
+
+impl RaftPeers {
+    pub(super) fn new(links: Arc<PeerLinks>, shared: Arc<StoreShared>) -> Self {
+        Self { links, shared, timeouts: Arc::default(), snapshots: Arc::new(Semaphore::new(1)) }
+    }
+
+    fn is_too_slow_to_lead(&self) -> bool {
+        self.shared.disk.writing_for() > LEADER_WRITE_TIMEOUT + 3 * self.shared.disk.sync_time()
+    }
+
+    /// Returns whether a peer has answered the last poll, with a working disk.
+    fn is_responsive(&self, node: u64) -> bool {
+        self.shared.peer_reports().iter().any(|peer| peer.node == node && !peer.has(ProblemKind::DiskStalled))
+    }
+}
+
+/// Adapts a timeout to the duration of the last call, which is the whole timeout if that expired.
+fn next_timeout(timeout: Duration, took: Duration) -> Duration {
+    (2 * took).max(timeout * 7 / 8).clamp(HEARTBEAT, CALL_TIMEOUT_MAX)
 }
 
 pub(super) struct PeerConnection {
@@ -80,27 +117,47 @@ impl RaftNetwork<Types> for PeerConnection {
     async fn append_entries(
         &mut self,
         mut rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
-        if self.network.shared.writing_for() > LEADER_WRITE_TIMEOUT {
+        let RaftPeers { shared, timeouts, .. } = &self.network;
+        if self.network.is_too_slow_to_lead() {
             let error = std::io::Error::other("this node's disk is too slow to lead");
             return Err(Unreachable::new(&error).into());
         }
         // openraft may read the log for this call after this node's leadership has ended. If another leader's vote was
         // saved before, the entries may be that leader's, and need not follow `prev_log_id`.
-        let vote = *self.network.shared.vote.lock();
+        let vote = *shared.vote.lock();
         if let Some(vote) = vote.filter(|vote| *vote > rpc.vote) {
             return Ok(AppendEntriesResponse::HigherVote(vote));
         }
         rpc.leader_commit = self.durable_commit(rpc.leader_commit, rpc.entries.is_empty()).await;
         let body = wire::append_request(&rpc);
-        let mut reader = self.call(kind::APPEND, &body, option.hard_ttl()).await?;
-        wire::read_append_response(&mut reader).map_err(|error| NetworkError::new(&error).into())
+        let (timeout, began) = (timeouts.lock().get(&self.name).copied().unwrap_or(HEARTBEAT), clock::now());
+        let answer = self.call(kind::APPEND, &body, timeout).await;
+        let next = match answer {
+            // The peer may return at another address, and needs a heartbeat before its first election timeout.
+            Err(RPCError::Unreachable(_)) => HEARTBEAT,
+            Err(_) if !self.network.is_responsive(self.node) => HEARTBEAT,
+            _ => next_timeout(timeout, clock::now().saturating_duration_since(began)),
+        };
+        if next != timeout {
+            timeouts.lock().insert(self.name.clone(), next);
+        }
+        let response = wire::read_append_response(&mut answer?).map_err(|error| NetworkError::new(&error))?;
+        if response.is_success() {
+            let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+            shared.retention.lock().answered(self.node, last.map_or(0, |last| last.index), clock::now());
+            // After a success, openraft would ask for the same entries again. After an error it sends a snapshot.
+            if rpc.entries.is_empty() && last < *shared.purged.borrow() {
+                return Err(NetworkError::new(&AnyError::error("the entries that the peer lacks were purged")).into());
+            }
+        }
+        Ok(response)
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> Result<VoteResponse<u64>, RaftRpcError> {
+    async fn vote(&mut self, rpc: VoteRequest<u64>, _option: RPCOption) -> Result<VoteResponse<u64>, RaftRpcError> {
         let body = wire::vote_request(&rpc);
-        let mut reader = self.call(kind::VOTE, &body, option.hard_ttl()).await?;
+        let mut reader = self.call(kind::VOTE, &body, CALL_TIMEOUT_MAX).await?;
         let response = wire::read_vote_response(&mut reader).map_err(|error| NetworkError::new(&error))?;
         self.network.links.elections.on_response(&rpc, &response);
         Ok(response)
@@ -113,16 +170,17 @@ impl RaftNetwork<Types> for PeerConnection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
-        let retention = &self.network.shared.retention;
-        retention.lock().sending(self.node, snapshot.meta.last_log_id.map_or(0, |last| last.index));
         // The peer discards an incomplete snapshot when the next one begins.
-        let sent = tokio::select! {
+        tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote, &snapshot) => sent,
-        };
-        retention.lock().sent(self.node, sent.is_ok());
-        sent
+            never = self.send_heartbeats(vote) => match never {},
+            sent = self.send_snapshot(vote, snapshot) => match sent {
+                Ok(vote) => Ok(SnapshotResponse::new(vote)),
+                // After any other error openraft would start again immediately, for as long as the peer is away.
+                Err(error) => Err(Unreachable::new(&AnyError::error(error)).into()),
+            },
+        }
     }
 
     fn backoff(&self) -> Backoff {
@@ -131,35 +189,64 @@ impl RaftNetwork<Types> for PeerConnection {
 }
 
 impl PeerConnection {
+    /// Keeps the peer from starting an election while its snapshot is prepared: openraft sends no heartbeats then.
+    async fn send_heartbeats(&self, vote: Vote) -> Infallible {
+        let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        let body = wire::append_request(&heartbeat);
+        loop {
+            if !self.network.is_too_slow_to_lead() && self.call(kind::APPEND, &body, HEARTBEAT).await.is_ok() {
+                self.network.shared.retention.lock().answered(self.node, 0, clock::now());
+            }
+            tokio::time::sleep(HEARTBEAT).await;
+        }
+    }
+
+    /// Sends the current state, which may have more committed entries than openraft expects. Returns the peer's vote.
     async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: &Snapshot<Types>,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
-        let unreadable =
-            |error: AnyError| StreamingError::StorageError(StorageIOError::read_snapshot(None, error).into());
-        let SnapshotImage::Stored(read_chunk) = &*snapshot.snapshot else {
-            return Err(unreadable(AnyError::error("a received snapshot cannot be sent before it is installed")));
-        };
-        // After any other error openraft would start again immediately, for as long as the peer is away.
-        let failed = |error: RaftCallError| StreamingError::Unreachable(Unreachable::new(&error));
-        let (mut position, mut number) = (SnapshotPosition::start(), 0);
+        snapshot: Snapshot<Types>,
+    ) -> Result<Vote, Box<dyn std::error::Error + Send + Sync>> {
+        let RaftPeers { links, shared, snapshots, .. } = &self.network;
+        let SnapshotImage::Stored(source) = *snapshot.snapshot else { return Err("it is not installed yet".into()) };
+        while !self.network.is_responsive(self.node) {
+            tokio::time::sleep(UNREACHABLE_BACKOFF).await;
+        }
+        let permit = Arc::clone(snapshots).acquire_owned().await?;
+        // openraft continues with the log after this entry, and asks for a later snapshot after an error.
+        if snapshot.meta.last_log_id < *shared.purged.borrow() {
+            return Err("the log after the snapshot was purged meanwhile".into());
+        }
+        let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        shared.retention.lock().answered(self.node, last, clock::now());
+        let (spooled, _permit) = shared.blocking(move || (source.spool(), permit)).await;
+        if let Err(error) = &spooled {
+            tracing::warn!(peer = self.name, %error, "failed to copy the state for a peer; will retry");
+            shared.read_failed(error);
+            tokio::time::sleep(SPOOL_BACKOFF).await;
+        }
+        let (mut spooled, mut number) = (spooled?, 0);
+        let meta = snapshot::meta(spooled.progress.applied, spooled.progress.membership.clone());
+        // This node may have lost its leadership meanwhile, and applied the entries of its successor.
+        if Some(vote) < *shared.vote.lock() {
+            return Err("this node no longer leads".into());
+        }
         loop {
-            let (rows, next) = read_chunk(&position).map_err(|error: TableError| unreadable(AnyError::new(&error)))?;
+            let rows;
+            (rows, spooled) = shared.blocking(move || (spooled.next_chunk(), spooled)).await;
+            let rows = rows?;
             let mut writer = Writer::with_capacity(rows.len() + 512);
             wire::write_vote(&mut writer, &vote);
-            wire::write_snapshot_meta(&mut writer, &snapshot.meta);
+            wire::write_snapshot_meta(&mut writer, &meta);
             writer.number(number);
-            writer.flag(next.is_none());
+            writer.flag(spooled.is_done());
             writer.bytes(&rows);
-            let timeout = if next.is_some() { CHUNK_TIMEOUT } else { INSTALL_TIMEOUT };
-            let links = &self.network.links;
-            let answer = links.call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout).await.map_err(failed)?;
-            let answered = wire::read_vote(&mut Reader::new(answer));
-            let answered = answered.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-            match next {
-                Some(next) if answered <= vote => position = next,
-                _ => return Ok(SnapshotResponse::new(answered)),
+            let timeout = if spooled.is_done() { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
+            let answer = links.call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout).await?;
+            shared.retention.lock().answered(self.node, last, clock::now());
+            let answered = wire::read_vote(&mut Reader::new(answer))?;
+            if spooled.is_done() || answered > vote {
+                return Ok(answered);
             }
             number += 1;
         }
@@ -173,11 +260,12 @@ mod tests {
     use bytes::Bytes;
     use openraft::raft::AppendEntriesRequest;
     use slimfaas_model::peer::Peer;
-    use tokio::sync::{mpsc, watch};
+    use tokio::sync::watch;
 
     use super::*;
-    use crate::state::queue::request::PeerRun;
+    use crate::test_util::disk::SimulatedDisk;
     use crate::transport::{Calling, Lane, Transport, TransportError};
+    use crate::{Storage, Store, StoreOptions};
 
     #[derive(Default)]
     struct Counting(AtomicUsize);
@@ -191,13 +279,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_leader_sends_nothing_after_a_higher_vote() {
-        let shared = Arc::new(StoreShared::new(PeerRun { node: 1, incarnation: 1 }, mpsc::unbounded_channel().0, None));
         let peer = Peer { name: "b".into(), address: ([127, 0, 0, 1], 2).into(), ready: true };
         let (_listed, peers) = watch::channel(Arc::from([peer]));
         let transport = Arc::new(Counting::default());
-        let desired = watch::Sender::default().subscribe();
-        let links = PeerLinks::new(Arc::<Counting>::clone(&transport), peers, desired, 1, "a".into(), Some(9));
-        let network = RaftPeers { links: Arc::new(links), shared: Arc::clone(&shared) };
+        let alone = StoreOptions::alone("a", Storage::Backend(SimulatedDisk::default().backend()));
+        let options = StoreOptions { transport: Arc::<Counting>::clone(&transport), peers, ..alone };
+        let links = Arc::new(PeerLinks::new(&options, 1, 9));
+        let shared = Arc::clone(&Store::new(options).unwrap().0.inner.shared);
+        let network = RaftPeers::new(links, Arc::clone(&shared));
         let mut link = PeerConnection { network, node: 2, name: "b".to_owned() };
         let own = Vote::new_committed(5, 1);
         for (vote, is_sent) in [

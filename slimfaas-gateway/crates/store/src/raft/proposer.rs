@@ -17,8 +17,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::links::{PeerLinks, RaftCallError, kind};
+use super::log_database::NodeIdentity;
 use super::shared::StoreShared;
 use super::types::{EntryContent, Types};
+use super::writer::{Job, LogChange, WriterHandle, WriterStopped};
 use crate::StoreError;
 use crate::state::entry::{Batch, BatchReply, encode_entry};
 use crate::state::queue::command::{Command, Reply};
@@ -31,9 +33,8 @@ pub(super) const PROPOSALS_MAX: usize = 8192;
 const BATCHES_IN_FLIGHT: usize = 2;
 
 const BATCH_COMMANDS: usize = 1024;
-const BATCH_BYTES: usize = 1 << 20;
 
-/// Timeout of one attempt, after which the leader may be another node.
+/// Timeout of the first attempt, which may have been lost. It doubles, as the disks may be slow.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay between two attempts while the leader stays the same.
@@ -43,10 +44,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// joins the next entry. With two, entries were half as large, which cost more than the idle time between them.
 const ENTRIES_IN_FLIGHT: usize = 1;
 
-/// Target size of an entry, which ends after the batch that exceeds it.
-const ENTRY_BYTES: usize = 1 << 20;
+/// Maximum delay of an entry while a follower is about to fall behind the retained log, and its poll interval.
+const CONGESTION_DELAY_MAX: Duration = Duration::from_millis(500);
+const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Batches that wait on the leader, from all nodes; each has about 1 MiB at most.
+/// Batches that wait on the leader, from all nodes; each has about the size of an entry at most.
 pub(super) const SUBMISSIONS_MAX: usize = 64;
 
 pub(super) struct Proposal {
@@ -81,6 +83,7 @@ pub(super) struct StoreContext {
     pub(super) raft: Raft<Types>,
     pub(super) links: Arc<PeerLinks>,
     pub(super) shared: Arc<StoreShared>,
+    pub(super) disk: Arc<WriterHandle>,
     pub(super) sequencer: mpsc::Sender<Submission>,
 }
 
@@ -117,32 +120,77 @@ impl StoreContext {
         members.voter_ids().map(|id| (id, name(id))).collect()
     }
 
+    /// Returns when this node last heard from the leader or, if it leads, from a majority.
+    pub(super) fn last_quorum_contact(&self) -> Option<Instant> {
+        if !self.leads() {
+            return self.links.elections.last_contact();
+        }
+        let seen = |node| if node == self.links.node { Some(clock::now()) } else { self.links.last_seen(node) };
+        let mut seen: Vec<_> = self.voters().into_keys().map(seen).collect();
+        seen.sort_unstable();
+        let majority = seen.get(seen.len().saturating_sub(1) / 2).copied().flatten();
+        self.links.elections.heard_from_quorum(majority)
+    }
+
+    /// Makes this node a part of a cluster.
+    pub(super) async fn join(&self, cluster: u64) -> Result<(), WriterStopped> {
+        // At once, so that a cancelled call leaves no doubt. The writer stores it before any entry.
+        self.links.set_cluster(cluster);
+        let identity = NodeIdentity { node: self.links.node, cluster, replaces: Vec::new() };
+        self.disk.ask(|done| Job::Log(LogChange::SaveIdentity(identity, done))).await
+    }
+
+    /// Waits, however long, until reads include everything that any node acknowledged before this call.
+    pub(super) async fn catch_up(&self) {
+        let index = loop {
+            match self.read_index().await {
+                Some(index) => break index,
+                None => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        };
+        // Entries applied later become readable soon without this.
+        let _closed = self.disk.make_readable(&self.shared).await.is_err();
+        wait_or_pending(&mut self.shared.visible.subscribe(), |visible| *visible >= Some(index)).await;
+    }
+
+    /// Returns the index of the last entry that was committed before this call.
+    async fn read_index(&self) -> Option<u64> {
+        let (leader, name) = self.leader()?;
+        if leader == self.links.node {
+            return Some(self.raft.get_read_log_id().await.ok()?.0.map_or(0, |read| read.index));
+        }
+        let answer = self.links.call(leader, &name, kind::READ_INDEX, &[], 2 * ATTEMPT_TIMEOUT).await.ok()?;
+        Reader::new(answer).number().ok()
+    }
+
     /// Retries a batch until it is applied, or reports what is known of it at the deadline.
     async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
-        let mut was_sent = false;
+        let (mut was_sent, mut timeout) = (false, ATTEMPT_TIMEOUT);
         loop {
-            match self.attempt(batch, deadline).await {
+            let left = deadline.saturating_duration_since(clock::now()).min(timeout);
+            let attempt = tokio::select! {
+                biased;
+                attempt = self.attempt(batch, left) => attempt,
+                () = self.leader_changed() => ProposeAttempt::Unknown,
+            };
+            match attempt {
                 // An earlier attempt without an answer may have been applied before this process was declared dead.
                 ProposeAttempt::Answered(BatchReply::NotUp) if was_sent => return Err(StoreError::Unknown),
                 ProposeAttempt::Answered(reply) => return Ok(reply),
                 ProposeAttempt::Unsupported if was_sent => return Err(StoreError::Unknown),
                 ProposeAttempt::Unsupported => return Err(StoreError::NotAccepted),
                 ProposeAttempt::NotAccepted => {}
-                ProposeAttempt::Unknown => was_sent = true,
+                ProposeAttempt::Unknown => (was_sent, timeout) = (true, (2 * timeout).min(4 * ATTEMPT_TIMEOUT)),
             }
             if clock::now() >= deadline {
                 return Err(if was_sent { StoreError::Unknown } else { StoreError::NotAccepted });
             }
-            if self.shared.failure.borrow().is_some() {
-                return Err(if was_sent { StoreError::Unknown } else { StoreError::Stopped });
-            }
-            self.pause(deadline).await;
+            let _same = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await.is_err();
         }
     }
 
-    async fn attempt(&self, batch: &Bytes, deadline: Instant) -> ProposeAttempt {
+    async fn attempt(&self, batch: &Bytes, left: Duration) -> ProposeAttempt {
         let Some((leader, name)) = self.leader() else { return ProposeAttempt::NotAccepted };
-        let left = deadline.saturating_duration_since(clock::now()).min(ATTEMPT_TIMEOUT);
         if leader == self.links.node {
             let Some(reply) = self.submit(batch.clone()) else { return ProposeAttempt::NotAccepted };
             return match tokio::time::timeout(left, reply).await {
@@ -167,13 +215,10 @@ impl StoreContext {
         self.sequencer.try_send(Submission { batch, done }).is_ok().then_some(reply)
     }
 
-    /// Waits for a change of leader, at most [`RETRY_INTERVAL`].
-    async fn pause(&self, deadline: Instant) {
+    async fn leader_changed(&self) {
         let mut metrics = self.raft.server_metrics();
         let before = metrics.borrow_and_update().current_leader;
-        let until = deadline.min(clock::now() + RETRY_INTERVAL);
-        let changed = wait_or_pending(&mut metrics, |now| now.current_leader != before);
-        let _same = tokio::time::timeout_at(until, changed).await.is_err();
+        wait_or_pending(&mut metrics, |now| now.current_leader.is_some() && now.current_leader != before).await;
     }
 
     /// Proposes an internal command without deduplication, so it may be applied twice.
@@ -216,7 +261,7 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
             let _gone = first.done.send(Err(StoreError::NotAccepted)).is_err();
             continue;
         }
-        let proposals = gather(first, &mut waiting);
+        let proposals = gather(first, &mut waiting, context.shared.budget.entry);
         if proposals.is_empty() {
             continue;
         }
@@ -258,7 +303,7 @@ impl ProposerSession {
 
 type Waiter = (Instant, oneshot::Sender<Result<Reply, StoreError>>);
 
-fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>) -> Vec<Proposal> {
+fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize) -> Vec<Proposal> {
     let mut size = 0;
     let mut proposals = Vec::new();
     let mut next = Some(first);
@@ -267,7 +312,7 @@ fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>) -> Vec<Propos
             size += proposal.command.size_hint();
             proposals.push(proposal);
         }
-        if size >= BATCH_BYTES || proposals.len() >= BATCH_COMMANDS {
+        if size >= bytes || proposals.len() >= BATCH_COMMANDS {
             break;
         }
         next = waiting.try_recv().ok();
@@ -319,7 +364,11 @@ pub(super) async fn run_sequencer(
             let _ended = entries.join_next().await;
         }
         let Some(first) = waiting.recv().await else { return };
-        let submissions = gather_submissions(first, &mut waiting);
+        let latest = clock::now() + CONGESTION_DELAY_MAX;
+        while shared.retention.lock().is_congested(clock::now()) && clock::now() < latest {
+            tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
+        }
+        let submissions = gather_submissions(first, &mut waiting, shared.budget.entry);
         if submissions.is_empty() {
             continue;
         }
@@ -343,7 +392,7 @@ pub(super) async fn run_sequencer(
     }
 }
 
-fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
+fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission>, bytes: usize) -> Vec<Submission> {
     let mut size = 0;
     let mut submissions = Vec::new();
     let mut next = Some(first);
@@ -353,7 +402,7 @@ fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission
             size += submission.batch.len();
             submissions.push(submission);
         }
-        if size >= ENTRY_BYTES {
+        if size >= bytes {
             break;
         }
         next = waiting.try_recv().ok();

@@ -1,123 +1,128 @@
-//! Log retention: decides up to which entry the log can be purged.
+//! Log retention: decides up to which entry the log is purged, and when the leader waits for a follower.
+//!
+//! The log never exceeds its budget for the sake of a follower. The leader slows down before that, so that a follower
+//! that is merely slower does not need one snapshot after the other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::clock::Instant;
 
-/// The log is purged in steps of this size, so that none delays writes for long.
-const PURGE_STEP_BYTES: u64 = 512 << 10;
+use crate::budget::StoreBudget;
 
-/// Time for which the log is retained for a peer that catches up after a snapshot.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The log is purged in steps of at most this size, so that none delays writes for long.
+const STEP_BYTES_MAX: u64 = 512 << 10;
 
-/// The points up to which the log can be purged, and the bytes that remain after each.
-#[derive(Debug, Default)]
-pub(super) struct LogRetention {
-    total: u64,
-    /// One entry for each [`PURGE_STEP_BYTES`] or so, and the bytes up to and including it.
-    marks: VecDeque<(u64, u64)>,
-    /// Snapshots that are being sent or were sent recently, by peer.
-    snapshots: BTreeMap<u64, SentSnapshot>,
-}
+/// A follower that has not answered for this long is not waited for.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
-struct SentSnapshot {
-    /// Index of the last entry that the snapshot includes.
-    last: u64,
-    /// Time at which the transfer completed; `None` while it is in progress.
-    sent: Option<Instant>,
+pub(super) struct LogRetention {
+    budget: StoreBudget,
+    /// Bytes of all entries since the log was opened, purged or not.
+    total: u64,
+    /// Index of the last purged entry, and `total` as of that entry.
+    purged: (u64, u64),
+    /// The same for one retained entry per step.
+    marks: VecDeque<(u64, u64)>,
+    /// The last entry that each follower has or is getting as a snapshot, and the time of its last answer.
+    followers: BTreeMap<u64, (u64, Instant)>,
 }
 
 impl LogRetention {
-    /// Counts what a former process wrote: the first entry of each frame with the bytes before it, and all bytes.
-    pub(super) fn restore(&mut self, frames: impl IntoIterator<Item = (u64, u64)>, total: u64) {
-        for (first, before) in frames {
-            if let Some(last) = first.checked_sub(1).filter(|_| before > self.total) {
-                self.wrote(last, before - self.total);
-            }
-        }
-        self.total = total;
+    pub(super) fn new(budget: StoreBudget, purged: u64) -> Self {
+        Self { budget, total: 0, purged: (purged, 0), marks: VecDeque::new(), followers: BTreeMap::new() }
     }
 
-    /// Counts a written entry. Returns whether it is a new purge point.
-    pub(super) fn wrote(&mut self, index: u64, bytes: u64) -> bool {
-        self.total += bytes;
-        let is_step = self.marks.back().is_none_or(|(_, marked)| self.total - marked >= PURGE_STEP_BYTES);
-        if is_step {
+    pub(super) fn wrote(&mut self, index: u64, bytes: usize) {
+        // The log was truncated, or this is another part of the entry.
+        while self.marks.pop_back_if(|(marked, _)| *marked >= index).is_some() {}
+        self.total += bytes as u64;
+        let (_, marked) = self.marks.back().unwrap_or(&self.purged);
+        if self.total - marked >= (self.budget.log / 8).min(STEP_BYTES_MAX) {
             self.marks.push_back((index, self.total));
         }
-        is_step
     }
 
-    /// A snapshot up to the entry `last` is being sent to a peer.
-    pub(super) fn sending(&mut self, node: u64, last: u64) {
-        self.snapshots.insert(node, SentSnapshot { last, sent: None });
+    pub(super) fn purged(&mut self, upto: u64) {
+        self.purged = (upto, self.total - self.bytes_after(upto));
+        self.marks.retain(|(index, _)| *index > upto);
     }
 
-    pub(super) fn sent(&mut self, node: u64, is_installed: bool) {
-        match self.snapshots.get_mut(&node) {
-            Some(snapshot) if is_installed => snapshot.sent = Some(clock::now()),
-            _ => drop(self.snapshots.remove(&node)),
-        }
+    /// Records that a follower has answered, and needs no entry up to `index`.
+    pub(super) fn answered(&mut self, node: u64, index: u64, now: Instant) {
+        self.followers.retain(|_, (_, at)| now.saturating_duration_since(*at) < SILENCE_MAX);
+        let known = self.followers.get(&node).map_or(0, |(known, _)| *known);
+        self.followers.insert(node, (known.max(index), now));
     }
 
-    /// The next entry up to which the log can be purged, so that at least `keep_bytes` remain, and what peers need
-    /// after their snapshot. `matching`: the last entry that a peer has.
-    pub(super) fn surplus(&mut self, keep_bytes: u64, matching: impl Fn(u64) -> Option<u64>) -> Option<u64> {
-        let now = clock::now();
-        self.snapshots.retain(|_, snapshot| {
-            snapshot.sent.is_none_or(|sent| now.saturating_duration_since(sent) < CATCH_UP_TIMEOUT)
-        });
-        let reached = self.snapshots.iter().map(|(node, snapshot)| matching(*node).max(Some(snapshot.last)));
-        let purgeable = reached.flatten().min().unwrap_or(u64::MAX);
-        let is_surplus = |(index, marked): &mut (u64, u64)| self.total - *marked >= keep_bytes && *index <= purgeable;
-        let (index, _) = self.marks.pop_front_if(is_surplus)?;
-        Some(index)
+    /// Returns the last entry of the slowest follower that can catch up from the log.
+    pub(super) fn slowest(&self, now: Instant) -> Option<u64> {
+        let active = self.followers.values().filter(|(_, at)| now.saturating_duration_since(*at) < SILENCE_MAX);
+        active.map(|(index, _)| *index).filter(|index| *index >= self.purged.0).min()
+    }
+
+    /// Returns the bytes of the entries after `index`, rounded up to a step.
+    fn bytes_after(&self, index: u64) -> u64 {
+        let before = self.marks.partition_point(|(marked, _)| *marked <= index).checked_sub(1);
+        self.total - before.map_or(self.purged.1, |at| self.marks[at].1)
+    }
+
+    /// Returns the entry up to which the next step purges, if any.
+    pub(super) fn surplus(&self, applied: u64, now: Instant) -> Option<u64> {
+        let (index, marked) = *self.marks.front().filter(|(index, _)| *index <= applied)?;
+        let is_needed = self.total - marked < self.budget.log || self.slowest(now).is_some_and(|has| has < index);
+        (!is_needed || self.total - self.purged.1 > self.budget.log_max).then_some(index)
+    }
+
+    /// Returns whether a follower is about to fall behind the retained log.
+    pub(super) fn is_congested(&self, now: Instant) -> bool {
+        self.slowest(now).is_some_and(|has| self.bytes_after(has) > self.budget.log_max / 2)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_runtime::clock;
+
     use super::*;
 
-    #[test]
-    fn cuts_the_log_where_enough_remains() {
-        let mut retention = LogRetention::default();
-        for index in 1..=10 {
-            retention.wrote(index, PURGE_STEP_BYTES / 2);
-        }
-        let cuts: Vec<u64> = std::iter::from_fn(|| retention.surplus(2 * PURGE_STEP_BYTES, |_| None)).collect();
-        assert_eq!(cuts, [1, 3, 5]);
-        assert_eq!(retention.surplus(0, |_| None), Some(7));
+    /// Returns a log of entries of 100 bytes, which retains 4 of them, and at most 10.
+    fn log(entries: u64) -> LogRetention {
+        let mut log = LogRetention::new(StoreBudget { log: 400, log_max: 1000, ..StoreBudget::largest() }, 0);
+        (1..=entries).for_each(|index| log.wrote(index, 100));
+        log
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn keeps_what_a_peer_needs_after_its_snapshot() {
-        let mut retention = LogRetention::default();
-        for index in 1..=10 {
-            retention.wrote(index, PURGE_STEP_BYTES);
+    fn purge(log: &mut LogRetention, applied: u64, now: Instant) -> u64 {
+        while let Some(upto) = log.surplus(applied, now) {
+            log.purged(upto);
         }
-        let mut cuts = |change: &dyn Fn(&mut LogRetention), matching: Option<u64>| {
-            change(&mut retention);
-            std::iter::from_fn(|| retention.surplus(0, |node| matching.filter(|_| node == 7))).collect::<Vec<_>>()
-        };
-        assert_eq!(cuts(&|log| log.sending(7, 2), None), [1, 2]);
-        tokio::time::advance(2 * CATCH_UP_TIMEOUT).await;
-        assert!(cuts(&|log| log.sent(7, true), None).is_empty());
-        assert_eq!(cuts(&|_| (), Some(4)), [3, 4], "what it has");
-        tokio::time::advance(CATCH_UP_TIMEOUT).await;
-        assert_eq!(cuts(&|log| log.sending(8, 6), Some(4)), [5, 6], "the first peer was too slow");
-        assert_eq!(cuts(&|log| log.sent(8, false), None), [7, 8, 9, 10], "the second one did not get it");
+        log.purged.0
     }
 
     #[test]
-    fn counts_what_a_former_process_wrote() {
-        let mut retention = LogRetention::default();
-        let frames = (0..10).map(|frame| (5 + 10 * frame, frame * PURGE_STEP_BYTES / 2));
-        retention.restore(frames, 5 * PURGE_STEP_BYTES);
-        retention.wrote(105, PURGE_STEP_BYTES);
-        let cuts: Vec<u64> = std::iter::from_fn(|| retention.surplus(3 * PURGE_STEP_BYTES, |_| None)).collect();
-        assert_eq!(cuts, [14, 34, 54]);
+    fn purges_applied_entries_beyond_the_budget() {
+        let (mut log, now) = (log(20), clock::now());
+        assert_eq!(purge(&mut log, 3, now), 3);
+        assert_eq!(purge(&mut log, 20, now), 16);
+    }
+
+    #[test]
+    fn waits_for_a_follower_while_it_answers() {
+        let (mut log, now) = (log(10), clock::now());
+        log.answered(7, 2, now);
+        assert_eq!((purge(&mut log, 10, now), log.is_congested(now)), (2, true));
+        assert!(!log.is_congested(now + SILENCE_MAX));
+        log.answered(7, 5, now);
+        assert_eq!((purge(&mut log, 10, now), log.is_congested(now)), (5, false));
+        assert_eq!(purge(&mut log, 10, now + SILENCE_MAX), 6);
+    }
+
+    #[test]
+    fn never_exceeds_the_maximum_for_a_follower() {
+        let (mut log, now) = (log(20), clock::now());
+        log.answered(7, 2, now);
+        assert_eq!((purge(&mut log, 20, now), log.is_congested(now)), (16, false));
     }
 }

@@ -1,7 +1,7 @@
 //! Answers peers' calls.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::Snapshot;
@@ -9,37 +9,42 @@ use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
 use slimfaas_runtime::clock;
 use tokio::sync::Mutex;
 
-use super::database::row;
-use super::links::{CallHeader, CallRefusal, UNSET, kind, refused, served};
+use super::conflict;
+use super::links::{CallHeader, CallRefusal, kind, refused, served};
 use super::members::Departures;
 use super::proposer::StoreContext;
 use super::snapshot::{IncomingSnapshot, SnapshotImage};
-use super::types::Vote;
+use super::types::{LogId, Vote};
 use super::wire;
-use super::writer::{Job, WriterHandle};
+use super::writer::StateChange;
 use crate::state::entry::Batch;
 use crate::state::snapshot::rows_of;
+use crate::status::{ProblemKind, StoreProblem, UNSET};
+
+/// Calls are refused while a write takes longer: Raft would queue them, with their entries, without a limit.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct StoreServer {
     context: StoreContext,
-    pub(super) disk: Arc<WriterHandle>,
     pub(super) departures: Departures,
     /// The snapshot that is arriving, one chunk at a time. Locked until it is installed (`ReceivedSnapshot`).
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
 }
 
 impl StoreServer {
-    pub(super) fn new(context: StoreContext, disk: Arc<WriterHandle>) -> Self {
-        Self { context, disk, departures: Departures::default(), incoming: Arc::default() }
+    pub(super) fn new(context: StoreContext) -> Self {
+        Self { context, departures: Departures::default(), incoming: Arc::default() }
     }
 
-    pub(super) async fn serve(&self, payload: Bytes) -> Bytes {
-        let Ok((header, body)) = CallHeader::read(payload) else { return refused(CallRefusal::Malformed) };
-        if let Some(refusal) = self.refusal(&header) {
+    pub(super) async fn serve(&self, header: &CallHeader, body: Bytes) -> Bytes {
+        if let Some(refusal) = self.refusal(header) {
             return refused(refusal);
         }
-        self.context.links.saw(header.from);
-        match self.answer(&header, body).await {
+        // A candidate does not hear from the leader, so it does not learn of its deliveries either.
+        if header.kind != kind::VOTE {
+            self.context.links.saw(header.from);
+        }
+        match self.answer(header, body).await {
             Ok(answer) => answer,
             Err(DecodeError(problem)) => {
                 let kind = header.kind;
@@ -51,12 +56,39 @@ impl StoreServer {
 
     fn refusal(&self, header: &CallHeader) -> Option<CallRefusal> {
         let own = self.context.links.cluster();
-        let is_hello = header.kind == kind::HELLO;
-        if header.to != self.context.links.node && !(is_hello && header.to == UNSET) {
-            return Some(CallRefusal::NotThisNode);
-        }
         let joins = own == UNSET && matches!(header.kind, kind::APPEND | kind::SNAPSHOT);
-        (header.cluster != own && !joins && !is_hello).then_some(CallRefusal::OtherCluster)
+        let shared = &self.context.shared;
+        if header.to != self.context.links.node {
+            Some(CallRefusal::NotThisNode)
+        } else if header.cluster != own && !joins {
+            Some(CallRefusal::OtherCluster)
+        } else {
+            let is_unavailable = shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some();
+            is_unavailable.then_some(CallRefusal::Unavailable)
+        }
+    }
+
+    /// Records the call of a leader whose log has these entries. Returns false, and closes the store, if following it
+    /// would drop a committed entry.
+    fn may_follow(&self, leader: Vote, mut entries: impl Iterator<Item = LogId>) -> bool {
+        let StoreContext { links, shared, .. } = &self.context;
+        // Before the vote is read, so that it cannot be an entry of a later leader.
+        let committed = shared.committed();
+        // A former leader may not know yet that its term is over. Raft rejects its call.
+        if Some(leader) < *shared.vote.lock() {
+            return true;
+        }
+        links.elections.heard_from_leader();
+        let is_excluded = |committed: &LogId| entries.any(|entry| conflict::excludes(&entry, committed));
+        let Some(committed) = committed.filter(is_excluded) else { return true };
+        let message = format!(
+            "the leader lacks entries that this gateway has committed (up to index {}); an older copy of a peer's \
+             volume was probably restored. The files are kept: run `slimfaas store recover` on this gateway to \
+             deliver its requests, or `slimfaas store reset --force` to discard them",
+            committed.index
+        );
+        shared.fail(StoreProblem::new(ProblemKind::LogConflict, message));
+        false
     }
 
     async fn answer(&self, header: &CallHeader, body: Bytes) -> Result<Bytes, DecodeError> {
@@ -66,9 +98,9 @@ impl StoreServer {
             kind::APPEND => {
                 let request = wire::read_append_request(&mut reader)?;
                 self.join(header.cluster).await;
-                // A former leader may not know yet that its term is over.
-                if request.vote >= raft.server_metrics().borrow().vote {
-                    links.elections.saw_leader();
+                let entries = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+                if !self.may_follow(request.vote, entries) {
+                    return Ok(refused(CallRefusal::Unavailable));
                 }
                 let response = raft.append_entries(request).await;
                 Ok(response
@@ -88,18 +120,6 @@ impl StoreServer {
                 self.receive_chunk(header.from, reader).await
             }
             kind::PROPOSE => self.propose(body).await,
-            kind::HELLO => {
-                links.received_hello(reader.text()?, reader.flag()?);
-                let cluster = links.cluster();
-                let is_initialized =
-                    links.is_bootstrapping.load(Ordering::Acquire) || raft.is_initialized().await.unwrap_or(false);
-                Ok(answer(|writer| {
-                    writer.fixed(links.node);
-                    writer.text(&links.name);
-                    writer.fixed(cluster);
-                    writer.flag(is_initialized);
-                }))
-            }
             kind::READ_INDEX => Ok(match raft.get_read_log_id().await {
                 Ok((read, _)) => answer(|writer| writer.number(read.map_or(0, |read| read.index))),
                 Err(_not_leader) => refused(CallRefusal::NotLeader),
@@ -130,10 +150,8 @@ impl StoreServer {
     /// A node without a cluster joins that of the first leader that has it as a member.
     async fn join(&self, cluster: u64) {
         if self.context.links.cluster() == UNSET && cluster != UNSET {
-            let value = Bytes::copy_from_slice(&cluster.to_be_bytes());
-            // An error is reported as the store's failure.
-            let _failed = self.disk.ask(|done| Job::SaveRow { name: row::CLUSTER, value, done }).await.is_err();
-            self.context.links.set_cluster(cluster);
+            // An error closes the store.
+            let _failed = self.context.join(cluster).await.is_err();
         }
     }
 
@@ -142,6 +160,13 @@ impl StoreServer {
         let meta = wire::read_snapshot_meta(&mut reader)?;
         let (number, is_last) = (reader.number()?, reader.flag()?);
         let rows = rows_of(reader.bytes()?)?;
+        let own = *self.context.shared.vote.lock();
+        if let Some(higher) = own.filter(|own| *own > vote) {
+            return Ok(answer_vote(&higher));
+        }
+        if !self.may_follow(vote, conflict::epochs_in(&rows)?.into_iter().chain(meta.last_log_id)) {
+            return Ok(refused(CallRefusal::Unavailable));
+        }
         let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
         if number == 0 {
             *incoming = Some(IncomingSnapshot { from, id: meta.snapshot_id.clone(), next: 0 });
@@ -151,8 +176,7 @@ impl StoreServer {
         };
         let Some(arriving) = incoming.as_mut().filter(is_expected) else { return Ok(refused(CallRefusal::Failed)) };
         arriving.next += 1;
-        self.context.links.elections.saw_leader();
-        if self.disk.ask(|done| Job::Receive { rows, fresh: number == 0, done }).await.is_err() {
+        if self.context.disk.change(StateChange::Receive { rows, fresh: number == 0 }).await.is_err() {
             return Ok(refused(CallRefusal::Failed));
         }
         if !is_last {

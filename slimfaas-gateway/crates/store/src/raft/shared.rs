@@ -1,29 +1,64 @@
-//! State that the writer publishes: its progress, the queues' counters, and its failure.
+//! State that the writer and the monitor publish. It outlives the open files, so that its watchers do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rand::RngCore;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Tick};
-use tokio::sync::{Notify, mpsc, watch};
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::workers;
+use tokio::sync::{mpsc, watch};
 
+use super::deliveries::DeliveryMemory;
+use super::log_database::SavedLog;
 use super::retention::LogRetention;
+use super::state_database::StateProgress;
 use super::time::LogTime;
-use super::types::{LogId, StoredMembership, Vote};
-use super::with_sources;
+use super::types::{Entropy, LogId, StoredMembership, Vote};
+use crate::budget::StoreBudget;
+use crate::state::ReplicatedState;
+use crate::state::queue::command::QueueQuota;
 use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::plan::Queue;
 use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
-use crate::{Effect, RequestRecord};
+use crate::state::version::VERSION_MAX;
+use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::{Effect, RequestRecord, Role};
+
+/// Number of entries whose digest is kept for the comparison with peers: more than are applied between two polls.
+const DIGESTS_KEPT: usize = 8192;
+
+/// Upper bound of [`DiskActivity::sync_time`], so that one hanging write does not stretch timeouts without limit.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the simulated latency of the next sync.
+pub type DiskLatency = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// Execution context in which the store accesses its files.
+#[derive(Clone)]
+pub enum DiskWriter {
+    /// Writes on a dedicated thread and reads on blocking threads, as in production.
+    Thread,
+    /// Writes and reads in the caller's task, and blocks it.
+    Inline,
+    /// Writes in a task that sleeps for the latency of each sync, for simulations. Reads in the caller's task.
+    Task(DiskLatency),
+}
 
 /// Number of succeeded requests that operators can still look up. They take about a megabyte.
-pub(super) const ENDED_KEPT: usize = 4096;
+const ENDED_KEPT: usize = 4096;
 
 pub(crate) struct StoreShared {
+    pub(super) budget: StoreBudget,
+    pub(super) writer: DiskWriter,
+    /// Latest cluster version whose entries this node applies.
+    pub(super) version_supported: u32,
+    /// The last log entry that the writer has purged.
+    pub(super) purged: watch::Sender<Option<LogId>>,
     /// The last log entry that was synced to this node's disk.
     pub(super) durable: watch::Sender<Option<LogId>>,
     /// The last saved vote. A leader's vote is saved before its entries.
@@ -32,30 +67,97 @@ pub(crate) struct StoreShared {
     pub(super) visible: watch::Sender<Option<u64>>,
     /// Due time of the queue's next timer, in milliseconds of log time.
     pub(super) next_due: watch::Sender<Option<u64>>,
-    /// Cause of the writer's failure. It reports no success after that.
-    pub(super) failure: watch::Sender<Option<Arc<str>>>,
-    /// The files were corrupt, and no peer has their content.
-    pub(super) lost: watch::Sender<bool>,
+    /// The first failure since the files were opened, which closes them.
+    pub(super) failure: watch::Sender<Option<StoreProblem>>,
+    /// The reason why a node without a log does not bootstrap a cluster.
+    pub(super) lost: Mutex<Option<StoreProblem>>,
+    pub(super) problems: watch::Sender<Vec<StoreProblem>>,
+    /// Reports of the peers that answered the last poll; `None` before the first one.
+    pub(super) reports: watch::Sender<Option<Arc<[MemberStatus]>>>,
+    /// Free bytes of the volume, as last measured.
+    pub(super) free: Mutex<Option<u64>>,
+    pub(super) role: watch::Sender<Role>,
     /// This process as the state should name it. Changes when it was declared dead.
     pub(super) me: watch::Sender<PeerRun>,
+    /// The value of `me` for which all body files were fetched; `None` if the store runs without them.
+    pub(super) fetched_for: Mutex<Option<PeerRun>>,
     /// Processes that are registered in the state.
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
-    pub(super) applied: Mutex<(Option<LogId>, StoredMembership)>,
+    pub(super) applied: Mutex<AppliedState>,
     pub(super) queues: Mutex<QueueCounters>,
     /// The last [`ENDED_KEPT`] requests that have succeeded, oldest first.
     pub(super) ended: Mutex<VecDeque<RequestRecord>>,
     pub(super) retention: Mutex<LogRetention>,
-    /// Signals a new point up to which the log can be purged.
-    pub(super) log_step: Notify,
-    pub(super) effects: mpsc::UnboundedSender<Effect>,
-    /// Start of the writer's current write, or [`Tick::NEVER`].
-    writing_since: AtomicU64,
-    /// File that records corruption for the next start.
-    mark: Option<PathBuf>,
+    effects: mpsc::UnboundedSender<Effect>,
+    pub(super) deliveries: Arc<Mutex<DeliveryMemory>>,
+    pub(super) disk: DiskActivity,
     pub(super) counters: StoreCounters,
     time: Mutex<LogTime>,
     /// See `Store::is_time_settled`.
     pub(super) is_time_settled: AtomicBool,
+    /// See `Store::announce_volume_loss`.
+    pub(super) loses_volume: AtomicBool,
+}
+
+/// Properties of the state, as of the last applied entry.
+#[derive(Default)]
+pub(super) struct AppliedState {
+    pub(super) last: Option<LogId>,
+    /// The last entry that a former process knew to be committed.
+    committed: Option<LogId>,
+    pub(super) membership: StoredMembership,
+    pub(super) version: u32,
+    pub(super) quota: QueueQuota,
+    /// Indices of the most recent entries in ascending order, with the digest of the state after each.
+    pub(super) digests: VecDeque<(u64, u64)>,
+}
+
+impl AppliedState {
+    pub(super) fn digest_at(&self, index: u64) -> Option<u64> {
+        self.digests.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| self.digests[at].1)
+    }
+}
+
+/// The timing of the writer, by which timeouts adapt to a slow disk and a hanging one is noticed.
+#[derive(Default)]
+pub(super) struct DiskActivity {
+    writing_since: Mutex<Option<Instant>>,
+    /// End and duration of the last sync of the log.
+    last_sync: Mutex<Option<(Instant, Duration)>>,
+}
+
+impl DiskActivity {
+    pub(super) fn begin(&self) {
+        self.writing_since.lock().get_or_insert_with(clock::now);
+    }
+
+    /// Records that the log was synced and the writer goes on. Returns how long that took.
+    pub(super) fn synced(&self) -> Duration {
+        let (took, now) = (self.writing_for(), clock::now());
+        *self.writing_since.lock() = Some(now);
+        *self.last_sync.lock() = Some((now, took));
+        took
+    }
+
+    pub(super) fn end(&self) {
+        *self.writing_since.lock() = None;
+    }
+
+    /// Returns the elapsed time of the current write.
+    pub(super) fn writing_for(&self) -> Duration {
+        self.writing_since.lock().map_or(Duration::ZERO, |since| clock::now().saturating_duration_since(since))
+    }
+
+    /// Returns the expected duration of a sync.
+    pub(super) fn sync_time(&self) -> Duration {
+        self.last_sync.lock().map_or(Duration::ZERO, |(_, took)| took.min(SYNC_TIME_MAX))
+    }
+
+    /// Returns the last time at which Raft may have been waiting for the disk.
+    pub(super) fn busy_until(&self) -> Option<Instant> {
+        let is_writing = self.writing_since.lock().is_some();
+        if is_writing { Some(clock::now()) } else { self.last_sync.lock().map(|(end, _)| end) }
+    }
 }
 
 /// Counters of all queues, as of the last applied entry.
@@ -72,7 +174,7 @@ pub(super) struct QueueCounters {
 /// Totals since the start of the process.
 #[derive(Debug, Default)]
 pub struct StoreCounters {
-    /// Syncs of the write-ahead log.
+    /// Syncs of the log.
     pub syncs: AtomicU64,
     /// Total duration of the syncs, in nanoseconds.
     pub sync_nanos: AtomicU64,
@@ -102,27 +204,42 @@ impl StoreCounters {
 }
 
 impl StoreShared {
-    pub(super) fn new(me: PeerRun, effects: mpsc::UnboundedSender<Effect>, mark: Option<PathBuf>) -> Self {
+    pub(super) fn new(
+        budget: StoreBudget,
+        writer: DiskWriter,
+        version_max: u32,
+        effects: mpsc::UnboundedSender<Effect>,
+    ) -> Self {
         Self {
+            budget,
+            writer,
+            // Holding the version back does not take away rules that this release has.
+            version_supported: version_max.max(VERSION_MAX),
+            purged: watch::Sender::new(None),
             durable: watch::Sender::new(None),
             vote: Mutex::default(),
             visible: watch::Sender::new(None),
             next_due: watch::Sender::new(None),
             failure: watch::Sender::new(None),
-            lost: watch::Sender::new(false),
-            me: watch::Sender::new(me),
+            lost: Mutex::default(),
+            problems: watch::Sender::new(vec![StoreProblem::opening()]),
+            reports: watch::Sender::new(None),
+            free: Mutex::default(),
+            role: watch::Sender::default(),
+            me: watch::Sender::new(PeerRun { node: UNSET, incarnation: 0 }),
+            fetched_for: Mutex::default(),
             peers: watch::Sender::new(Arc::new([])),
             applied: Mutex::default(),
             queues: Mutex::default(),
             ended: Mutex::default(),
-            retention: Mutex::default(),
-            log_step: Notify::new(),
+            retention: Mutex::new(LogRetention::new(budget, 0)),
             effects,
-            writing_since: AtomicU64::new(Tick::NEVER.0),
-            mark,
+            deliveries: DeliveryMemory::new(budget.deliveries),
+            disk: DiskActivity::default(),
             counters: StoreCounters::default(),
             time: Mutex::new(LogTime::new(clock::now())),
             is_time_settled: AtomicBool::new(false),
+            loses_volume: AtomicBool::new(false),
         }
     }
 
@@ -143,62 +260,168 @@ impl StoreShared {
         if wall_ms < log_ms { -secs } else { secs }
     }
 
-    /// Advances the log time to that of the applied state.
-    pub(super) fn reached(&self, time_ms: u64) {
-        self.time.lock().reached(time_ms, clock::now());
-    }
-
     /// Counts an entry that was written.
-    pub(super) fn wrote(&self, index: u64, bytes: u64) {
+    pub(super) fn wrote(&self, index: u64, bytes: usize) {
         StoreCounters::add(&self.counters.entries, 1);
-        StoreCounters::add(&self.counters.entry_bytes, bytes);
-        if self.retention.lock().wrote(index, bytes) {
-            self.log_step.notify_one();
+        StoreCounters::add(&self.counters.entry_bytes, bytes as u64);
+        self.retention.lock().wrote(index, bytes);
+    }
+
+    /// Returns the last entry that is known to be committed.
+    pub(super) fn committed(&self) -> Option<LogId> {
+        let applied = self.applied.lock();
+        applied.last.max(applied.committed)
+    }
+
+    pub(super) fn totals(&self) -> (u64, u64) {
+        let queues = self.queues.lock();
+        (queues.requests, queues.bytes)
+    }
+
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        *self.free.lock()
+    }
+
+    pub(super) fn is_below_reserve(&self) -> bool {
+        self.free_bytes().is_some_and(|free| free < self.budget.reserve)
+    }
+
+    /// Returns whether this node may have missed body files. `me` changes in all such cases: the files were opened or
+    /// replaced by a snapshot, or the process was declared dead.
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.fetched_for.lock().is_some_and(|run| run != *self.me.borrow())
+    }
+
+    pub(super) fn has(&self, kind: ProblemKind) -> bool {
+        self.problems.borrow().iter().any(|problem| problem.kind == kind)
+    }
+
+    pub(super) fn peer_reports(&self) -> Arc<[MemberStatus]> {
+        self.reports.borrow().clone().unwrap_or_default()
+    }
+
+    /// Does work that waits for the disk, without blocking the runtime.
+    pub(super) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if !matches!(self.writer, DiskWriter::Thread) {
+            return work();
+        }
+        match workers::unless_panicked(tokio::task::spawn_blocking(work).await) {
+            Some(result) => result,
+            // The runtime is shutting down.
+            None => std::future::pending().await,
         }
     }
 
-    pub(super) fn applied(&self) -> (Option<LogId>, StoredMembership) {
-        self.applied.lock().clone()
+    /// Closes the store. Only the first reason is kept.
+    pub(super) fn fail(&self, problem: StoreProblem) {
+        self.failure.send_if_modified(|failure| failure.is_none() && failure.replace(problem).is_none());
     }
 
-    pub(super) fn set_writing(&self, is_writing: bool) {
-        let since = if is_writing { Tick::of(clock::now()) } else { Tick::NEVER };
-        self.writing_since.store(since.0, Ordering::Relaxed);
-    }
-
-    /// Returns the elapsed time of the current write.
-    pub(super) fn writing_for(&self) -> Duration {
-        match Tick(self.writing_since.load(Ordering::Relaxed)) {
-            Tick::NEVER => Duration::ZERO,
-            since => since.until(Tick::of(clock::now())),
+    /// Closes the store if a read has found a defect of its files. The writer reports I/O errors, as redb repeats them
+    /// for all later operations; a reader's may stem from files that were closed meanwhile.
+    pub(super) fn read_failed(&self, error: &TableError) -> ProblemKind {
+        let problem = StoreProblem::from(error);
+        let kind = problem.kind;
+        if matches!(kind, ProblemKind::Corrupt | ProblemKind::OtherVersion) {
+            self.fail(problem);
         }
+        kind
+    }
+}
+
+/// Updates by the writer.
+impl StoreShared {
+    /// Replaces all that is known of formerly opened files.
+    pub(super) fn opened(&self, log: &SavedLog, retention: LogRetention) {
+        self.failure.send_replace(None);
+        self.durable.send_replace(log.last);
+        self.me.send_replace(PeerRun { node: log.identity.node, incarnation: Entropy.next_u64() });
+        self.is_time_settled.store(false, Ordering::Relaxed);
+        self.disk.end();
+        *self.vote.lock() = log.vote;
+        *self.lost.lock() = None;
+        *self.retention.lock() = retention;
+        *self.time.lock() = LogTime::new(clock::now());
+        *self.applied.lock() = AppliedState { committed: log.committed, ..AppliedState::default() };
+        self.ended.lock().clear();
     }
 
-    /// Stops the store. Only the first reason is kept; returns whether this is the first.
-    pub(super) fn end(&self, problem: &str) -> bool {
-        let is_first = self.failure.send_if_modified(|failure| {
-            let is_first = failure.is_none();
-            if is_first {
-                *failure = Some(problem.into());
+    /// Withdraws what would become outdated while the files are closed.
+    pub(super) fn closed(&self) {
+        self.change_incarnation();
+        self.publish_queues(&Queue::default());
+        self.role.send_replace(Role::default());
+        self.visible.send_replace(None);
+    }
+
+    pub(super) fn emit(&self, effect: Effect) {
+        let _gone = self.effects.send(effect).is_err();
+    }
+
+    /// Voids all assignments to this process. It registers again with another incarnation.
+    pub(super) fn change_incarnation(&self) {
+        self.me.send_modify(|me| me.incarnation = Entropy.next_u64());
+        self.emit(Effect::RevokeAll);
+    }
+
+    pub(super) fn publish_applied(&self, progress: &StateProgress, state: &ReplicatedState) {
+        self.time.lock().reached(state.queue.clock_ms(), clock::now());
+        if !state.queue.peers().eq(self.peers.borrow().iter().copied()) {
+            self.peers.send_replace(state.queue.peers().collect());
+        }
+        let mut applied = self.applied.lock();
+        (applied.last, applied.version, applied.quota) = (progress.applied, state.version(), state.queue.limits());
+        if applied.membership != progress.membership {
+            applied.membership = progress.membership.clone();
+        }
+        if applied.digests.len() == DIGESTS_KEPT {
+            applied.digests.pop_front();
+        }
+        applied.digests.extend(progress.applied.map(|last| (last.index, progress.digest)));
+    }
+
+    pub(super) fn publish_due(&self, due: Option<u64>) {
+        self.next_due.send_if_modified(|shown| std::mem::replace(shown, due) != due);
+    }
+
+    /// Publishes the counters of all queues.
+    pub(super) fn publish_queues(&self, state: &Queue) {
+        let (requests, bytes) = state.totals();
+        let numbered = |queue: &FunctionQueue| Some((state.number_of(&queue.id)?, queue.id.clone()));
+        *self.queues.lock() = QueueCounters {
+            functions: state.functions().map(|queue| (queue.id.clone(), queue.clone())).collect(),
+            by_number: state.functions().filter_map(numbered).collect(),
+            changed: None,
+            requests,
+            bytes,
+        };
+    }
+
+    /// Publishes the queues that an entry has changed, and the requests that it has ended.
+    pub(super) fn publish_changes(&self, state: &Queue) {
+        let mut queues = self.queues.lock();
+        for number in state.changed() {
+            let shown = state.function_by_number(number).filter(|queue| !queue.is_blank());
+            let id = shown.map(|queue| &queue.id).or_else(|| queues.by_number.get(&number)).cloned();
+            if let Some(changed) = &mut queues.changed {
+                changed.extend(id);
             }
-            is_first
-        });
-        if is_first {
-            tracing::error!(problem, "store failed; this node can neither store nor deliver requests");
+            if let Some(queue) = shown {
+                queues.by_number.insert(number, queue.id.clone());
+                queues.functions.insert(queue.id.clone(), queue.clone());
+            } else if let Some(id) = queues.by_number.remove(&number) {
+                queues.functions.remove(&id);
+            }
         }
-        is_first
-    }
-
-    /// Stops the store because of its files.
-    pub(super) fn fail(&self, error: &TableError) {
-        let problem = with_sources(error);
-        if !self.end(&problem) {
-            return;
-        }
-        if let (true, Some(mark)) = (error.is_corruption(), &self.mark)
-            && let Err(error) = std::fs::write(mark, &problem)
-        {
-            tracing::error!(%error, "failed to record the corruption for the next start");
+        (queues.requests, queues.bytes) = state.totals();
+        drop(queues);
+        let mut ended = self.ended.lock();
+        for (id, queued) in state.ended() {
+            let Some(queue) = state.function_by_number(queued.function) else { continue };
+            if ended.len() == ENDED_KEPT {
+                ended.pop_front();
+            }
+            ended.push_back(RequestRecord { id: *id, function: queue.id.clone(), queued: queued.clone() });
         }
     }
 }

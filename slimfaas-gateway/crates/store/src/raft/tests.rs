@@ -1,4 +1,8 @@
+mod replay;
+mod scenario;
+
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -6,41 +10,80 @@ use bytes::Bytes;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
-use slimfaas_model::codec::Writer;
-use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
-use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer};
+use slimfaas_model::codec::{Codec, Writer};
+use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore, StoreRecord};
 use tokio::sync::{mpsc, watch};
 
-use super::corruption;
-use super::database::{self, StateImage};
+use super::files::StoreFiles;
 use super::links::{CallHeader, RaftCallError, kind};
 use super::log::RaftLog;
 use super::machine::StateMachine;
-use super::open::{DiskWriter, OpenedStore, open};
+use super::node::OpenedFiles;
+use super::shared::StoreShared;
 use super::types::{
-    EntryContent, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StorageError, StoredMembership, Types, Vote,
+    EntryContent, EntryReplies, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StorageError, StoredMembership,
+    Types, Vote,
 };
-use super::wire;
-use super::writer::Job;
+use super::writer::{Job, LogChange, StateChange};
+use super::{snapshot, wire};
+use crate::budget::StoreBudget;
 use crate::state::entry::{Batch, encode_entry};
-use crate::state::queue::command::{Command, Enqueue};
-use crate::state::queue::request::{LogPosition, PeerRun, Policy};
+use crate::state::queue::command::Command;
+use crate::state::queue::function::FunctionQueue;
+use crate::state::queue::request::PeerRun;
 use crate::state::snapshot::{SnapshotPosition, chunk_at};
 use crate::state::tables::tests::MemoryTables;
 use crate::state::tables::{StateTable, TableReader, Tables};
-use crate::test_util::cluster::{Port, StoreCluster, WAIT};
-use crate::{Effect, Store, StoreOptions};
+use crate::state::version::VERSION_MAX;
+use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue};
+use crate::test_util::disk::SimulatedDisk;
+use crate::tests::{SingleNode, padding};
+use crate::{DiskWriter, Effect, Effects, Storage, StorageBackend, StoreOptions};
+
+/// New files on a simulated disk with their writer, but without Raft.
+struct TestFiles {
+    disk: SimulatedDisk,
+    opened: OpenedFiles,
+    shared: Arc<StoreShared>,
+    effects: Effects,
+}
+
+impl TestFiles {
+    fn new(writer: DiskWriter, budget: StoreBudget) -> Self {
+        let (disk, (sender, effects)) = (SimulatedDisk::default(), mpsc::unbounded_channel());
+        let shared = Arc::new(StoreShared::new(budget, writer, VERSION_MAX, sender));
+        let files = StoreFiles::open_backend(&disk.backend(), "a", &budget).unwrap();
+        Self { disk, opened: OpenedFiles::load(files, None, &shared).unwrap(), shared, effects }
+    }
+
+    fn append(&self, entries: Vec<LogEntry>) {
+        self.opened.disk.submit(Job::Log(LogChange::Append { entries, flushed: None })).unwrap();
+    }
+
+    async fn apply(&self, entry: LogEntry) -> EntryReplies {
+        let replies = self.opened.disk.ask(|done| Job::Apply { entries: vec![entry], done }).await;
+        replies.unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.failure.borrow())).remove(0)
+    }
+
+    /// Appends and applies one command.
+    async fn write(&self, index: u64, command: Command) {
+        let entry = entry(index, *self.shared.me.borrow(), vec![command]);
+        self.append(vec![entry.clone()]);
+        self.apply(entry).await;
+    }
+
+    fn has_entry(&self, index: u64) -> bool {
+        self.opened.source.files.log.content(index).unwrap().is_some()
+    }
+}
 
 struct Fresh(DiskWriter);
 
-impl StoreBuilder<Types, RaftLog, StateMachine, tempfile::TempDir> for Fresh {
-    async fn build(&self) -> Result<(tempfile::TempDir, RaftLog, StateMachine), StorageError> {
-        let dir = tempfile::tempdir().unwrap();
-        let files = corruption::open(dir.path(), false).unwrap();
-        let OpenedStore { log, machine, .. } =
-            open(files, "a", 0, self.0.clone(), mpsc::unbounded_channel().0, None).unwrap();
-        Ok((dir, log, machine))
+impl StoreBuilder<Types, RaftLog, StateMachine, ()> for Fresh {
+    async fn build(&self) -> Result<((), RaftLog, StateMachine), StorageError> {
+        let files = TestFiles::new(self.0.clone(), StoreBudget::largest());
+        let (log, machine) = files.opened.storage(&files.shared);
+        Ok(((), log, machine))
     }
 }
 
@@ -65,38 +108,57 @@ fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
 #[tokio::test]
 async fn keeps_the_log_until_the_snapshot_is_installed() {
     cov_mark::check!(log_goes_with_the_installed_state);
-    let dir = tempfile::tempdir().unwrap();
-    let files = corruption::open(dir.path(), false).unwrap();
-    let (effects, mut effects_out) = mpsc::unbounded_channel();
-    let OpenedStore { disk, shared, .. } = open(files, "a", 0, DiskWriter::Inline, effects, None).unwrap();
-    let (me, function) = (*shared.me.borrow(), FunctionId::new("demo", "f"));
-    let enqueue = Enqueue {
-        id: RequestId([1; 16]),
-        function: function.clone(),
-        policy: Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
-        request: "the request".into(),
-        position: LogPosition::default(),
-        body_file: None,
-    };
-    let first = entry(1, me, vec![Command::PeerUp(me), Command::Enqueue(enqueue)]);
-    let second = entry(2, me, vec![Command::Budget { function, slots: 1 }]);
-    for entry in [&first, &second] {
-        let entries = vec![entry.clone()];
-        disk.submit(Job::Append { entries, last: entry.log_id, flushed: None }).unwrap();
-    }
-    disk.ask(|done| Job::Apply { entries: vec![first], done }).await.unwrap();
-    disk.ask(|done| Job::Receive { rows: Vec::new(), fresh: true, done }).await.unwrap();
+    let mut files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
+    let (me, (mut log, _machine)) = (*files.shared.me.borrow(), files.opened.storage(&files.shared));
+    let first = entry(0, me, vec![Command::PeerUp(me), enqueue(1, "f")]);
+    let second = entry(1, me, vec![budget("f", 1)]);
+    files.append(vec![first.clone(), second.clone()]);
+    files.apply(first).await;
+    files.opened.disk.change(StateChange::Receive { rows: Vec::new(), fresh: true }).await.unwrap();
     let upto = LogId::new(CommittedLeaderId::new(1, me.node), 3);
-    let mut purge = Box::pin(disk.ask(|done| Job::Purge { upto, done }));
+    let mut purge = Box::pin(log.purge(upto));
     assert!(futures::poll!(&mut purge).is_pending());
-    disk.ask(|done| Job::Apply { entries: vec![second], done }).await.unwrap();
-    let Some(Effect::Deliver(delivery)) = effects_out.recv().await else { panic!("no delivery") };
-    assert_eq!(delivery.request, "the request");
-    let (last_log_id, last_membership) = (Some(upto), StoredMembership::default());
-    let meta = Box::new(SnapshotMeta { last_log_id, last_membership, snapshot_id: "a".to_owned() });
-    disk.ask(|done| Job::Install { meta, done }).await.unwrap();
+    files.apply(second).await;
+    let Some(Effect::Deliver(delivery)) = files.effects.recv().await else { panic!("no delivery") };
+    assert_eq!(delivery.request, 1_u64.to_be_bytes().repeat(128));
+    let meta = Box::new(snapshot::meta(Some(upto), StoredMembership::default()));
+    files.opened.disk.change(StateChange::Install(meta)).await.unwrap();
     purge.await.unwrap();
-    assert_eq!(*shared.failure.borrow(), None);
+    assert_eq!(*files.shared.failure.borrow(), None);
+}
+
+#[tokio::test]
+async fn keeps_purged_entries_until_their_reader_ends() {
+    let files = TestFiles::new(DiskWriter::Inline, StoreBudget { log: 4 << 10, ..StoreBudget::largest() });
+    files.write(0, enqueue(1, "f")).await;
+    let image = files.opened.source.files.image().unwrap();
+    for index in 1..5 {
+        files.write(index, padding(4 << 10)).await;
+    }
+    assert!(files.shared.purged.borrow().is_some());
+    chunk_at(&image, &SnapshotPosition::start()).expect("the request is read from the log");
+    drop(image);
+    files.write(5, Command::Due).await;
+    assert!(!files.has_entry(0));
+}
+
+#[tokio::test]
+async fn the_log_stays_within_its_maximum_and_reuses_its_pages() {
+    const ENTRY_BYTES: u64 = 16 << 10;
+    let budget = StoreBudget { log: 8 * ENTRY_BYTES, log_max: 32 * ENTRY_BYTES, ..StoreBudget::largest() };
+    let files = TestFiles::new(DiskWriter::Inline, budget);
+    let (mut first, mut peak) = (0, 0);
+    for index in 0..256 {
+        // A follower that answers, but makes no progress.
+        files.shared.retention.lock().answered(7, 0, slimfaas_runtime::clock::now());
+        files.write(index, padding(ENTRY_BYTES as usize)).await;
+        first = (first..=index).find(|index| files.has_entry(*index)).unwrap();
+        peak = u64::max(peak, (index - first) * ENTRY_BYTES);
+    }
+    assert!(peak > 2 * budget.log, "the log is retained for the follower: {peak}");
+    assert!(peak <= budget.log_max + budget.checkpoint(), "{peak}");
+    // Pages are partly filled, and redb doubles the length of a file.
+    assert!(files.disk.log().len().unwrap() <= 5 * budget.log_max);
 }
 
 /// An entry that the leader commits and another node cannot apply would stop that node.
@@ -104,55 +166,48 @@ async fn keeps_the_log_until_the_snapshot_is_installed() {
 async fn the_leader_rejects_commands_that_it_does_not_know() {
     let cluster = StoreCluster::of(&["a"]).await;
     let (store, at) = (cluster.store("a"), cluster.nodes["a"].at);
-    let links = &store.node.context.links;
+    let links = Arc::clone(&store.inner.node().unwrap().context.links);
     let known = Batch { from: store.me(), number: 0, settled: 0, commands: vec![Command::Due] }.encode();
     let mut unknown = known.to_vec();
     *unknown.last_mut().unwrap() = 0xff;
     let refused = links.call_at(at, links.node, kind::PROPOSE, &unknown, WAIT).await;
     assert!(matches!(refused, Err(RaftCallError::Unsupported(_))), "{refused:?}");
     assert!(links.call_at(at, links.node, kind::PROPOSE, &known, WAIT).await.is_ok());
-    assert_eq!(*store.failure().borrow(), None);
+    assert_eq!(*store.shared().failure.borrow(), None);
 }
 
 /// Returns the options of a new node `a` whose `peers` are not running.
-fn options(dir: &tempfile::TempDir, peers: &[&str], have_run: bool) -> StoreOptions {
+fn options(peers: &[&str], are_recorded: bool) -> StoreOptions {
     let peer = |name: &&str| Peer { name: (*name).into(), address: NOWHERE, ready: false };
     let mut desired = DesiredNodes::named([]);
-    desired.have_run = have_run;
+    if are_recorded {
+        let voters = peers.iter().copied().map(str::to_owned).collect();
+        desired.store = RecordedStore::Found(StoreRecord { cluster: 7, voters });
+    }
     StoreOptions {
-        name: "a".into(),
-        dir: dir.path().to_owned(),
-        backend: None,
         writer: DiskWriter::Inline,
-        transport: Arc::new(Port { net: Arc::default(), at: ([127, 0, 0, 1], 1).into() }),
         peers: watch::Sender::new(peers.iter().map(peer).collect()).subscribe(),
         desired: watch::Sender::new(desired).subscribe(),
-        bootstrap_after: Duration::ZERO,
-        log_bytes: 1 << 20,
+        ..StoreOptions::alone("a", Storage::Backend(SimulatedDisk::default().backend()))
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn bootstraps_without_absent_peers_only_if_all_nodes_are_new() {
-    for have_run in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, worker, _effects) = Store::open(options(&dir, &["b", "c"], have_run)).await.unwrap();
-        let mut role = store.role();
-        let leads = role.wait_for(|role| role.leads);
-        let outcome = tokio::select! {
-            () = worker.run(std::future::pending()) => panic!("the store has ended"),
-            outcome = tokio::time::timeout(Duration::from_secs(600), leads) => outcome,
-        };
-        assert_eq!(outcome.is_ok(), !have_run, "after others: {have_run}");
+    for are_recorded in [false, true] {
+        let node = SingleNode::with(options(&["b", "c"], are_recorded)).await.unwrap();
+        let mut role = node.store.role();
+        let outcome = tokio::time::timeout(Duration::from_secs(600), role.wait_for(|role| role.leads)).await;
+        assert_eq!(outcome.is_ok(), !are_recorded, "recorded: {are_recorded}");
     }
 }
 
 /// The call that brings the last chunk may end before Raft has asked for the installation.
 #[tokio::test]
 async fn installs_a_snapshot_whole_although_the_next_one_begins() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _worker, _effects) = Store::open(options(&dir, &[], false)).await.unwrap();
-    let leader = 9;
+    // The absent peer keeps the node from bootstrapping.
+    let node = SingleNode::with(options(&["b"], true)).await.unwrap();
+    let (store, leader) = (&node.store, 9);
     let chunk = |index: u64, number: u64, is_last: bool| {
         let mut rows = MemoryTables::default();
         rows.put(StateTable::Documents, format!("row {index}").as_bytes(), b"value").unwrap();
@@ -183,25 +238,20 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
 
 #[tokio::test]
 async fn a_snapshot_reads_the_requests_of_an_entry_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let files = corruption::open(dir.path(), false).unwrap();
-    let (effects, _effects_out) = mpsc::unbounded_channel();
-    let OpenedStore { disk, shared, database, file, .. } =
-        open(files, "a", 0, DiskWriter::Inline, effects, None).unwrap();
-    let written = entry(1, *shared.me.borrow(), vec![Command::Due]);
-    disk.submit(Job::Append { entries: vec![written.clone()], last: written.log_id, flushed: None }).unwrap();
-    let image = StateImage::now(&database, &file).unwrap();
+    let files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
+    files.write(1, Command::Due).await;
+    let image = files.opened.source.files.image().unwrap();
     let content = image.entry(1).unwrap();
     assert!(content.is_some());
     // Reading the file again would fail.
-    std::fs::write(dir.path().join("store.log"), []).unwrap();
+    files.opened.source.files.log.database.close();
     assert_eq!(image.entry(1).unwrap(), content);
 }
 
 /// A former leader may purge entries before its last call to a follower, which assumes that they begin where it asked.
 #[tokio::test]
 async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
-    let (_dir, mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
+    let ((), mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
     let from = PeerRun { node: 7, incarnation: 1 };
     log.blocking_append((1..=8).map(|index| entry(index, from, Vec::new()))).await.unwrap();
     log.purge(entry(5, from, Vec::new()).log_id).await.unwrap();
@@ -213,27 +263,15 @@ async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
     assert_eq!(indices(log.try_get_log_entries(2..9).await.unwrap()), [6, 7, 8], "what is there of it");
 }
 
-#[test]
-fn detects_every_changed_bit_of_a_value() {
-    let key = b"key";
-    let stored = [&b"value"[..], &database::sum(3, key, b"value")].concat();
-    assert_eq!(database::checked(3, key, &stored).unwrap(), &b"value"[..]);
-    for bit in 0..stored.len() * 8 {
-        let mut changed = stored.clone();
-        changed[bit / 8] ^= 1 << (bit % 8);
-        assert!(database::checked(3, key, &changed).is_err(), "{bit}");
-    }
-    assert!(database::checked(4, key, &stored).is_err(), "another table's value");
-    assert!(database::checked(3, b"kez", &stored).is_err(), "another key's value");
-    assert_eq!(database::checked(3, key, b"abc"), Err("is too short"));
-}
-
-/// Creates an empty database.
-pub(crate) fn make(backend: impl database::StorageBackend) {
-    redb::Builder::new().create_with_backend(backend).unwrap().close().unwrap();
-}
-
-/// Returns whether no process or task has the file open.
-pub(crate) fn is_closed(file: &std::path::Path) -> bool {
-    redb::Database::open(file).is_ok()
+/// Pauses the first function in the files of a stopped node. The digest stays as it is, so that it differs only once
+/// the node applies an entry differently, like a release with a changed rule.
+pub(crate) fn pause_outside_the_log(dir: &Path) {
+    let files = StoreFiles::open(dir, "", &StoreBudget::largest()).unwrap();
+    let mut state = files.image().unwrap().generation().unwrap();
+    let transaction = files.state.write().unwrap();
+    let (mut tables, key) = (state.tables(&transaction).unwrap(), 0_u64.to_be_bytes());
+    let queue: FunctionQueue = tables.decoded(StateTable::Functions, &key).unwrap().unwrap();
+    tables.put(StateTable::Functions, &key, &FunctionQueue { paused: true, ..queue }.to_row()).unwrap();
+    drop(tables);
+    transaction.commit().unwrap();
 }

@@ -17,6 +17,7 @@ openraft::declare_raft_types!(
         Node = RaftMember,
         Entry = openraft::Entry<Types>,
         SnapshotData = super::snapshot::SnapshotImage,
+        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub(super) type LogId = openraft::LogId<u64>;

@@ -87,10 +87,10 @@ pub(super) fn read_entry(reader: &mut Reader) -> Result<LogEntry> {
     Ok(LogEntry { log_id, payload })
 }
 
-/// Returns the approximate size of an encoded entry in bytes.
+/// Returns the approximate size of an entry in bytes, including its key and checksum in the database.
 pub(super) fn entry_size(entry: &LogEntry) -> usize {
     match &entry.payload {
-        EntryPayload::Normal(content) => content.0.len() + 32,
+        EntryPayload::Normal(content) => content.0.len() + 64,
         EntryPayload::Blank | EntryPayload::Membership(_) => 256,
     }
 }
@@ -197,20 +197,6 @@ pub(super) fn read_snapshot_meta(reader: &mut Reader) -> Result<SnapshotMeta> {
         last_membership: read_stored_membership(reader)?,
         snapshot_id: reader.text()?,
     })
-}
-
-/// A peer's identity and state, from its answer to a hello.
-pub(super) struct Hello {
-    pub(super) node: u64,
-    pub(super) name: String,
-    pub(super) cluster: u64,
-    /// True if the peer has a log, or is about to bootstrap one.
-    pub(super) is_initialized: bool,
-}
-
-pub(super) fn read_hello(answer: Bytes) -> Result<Hello> {
-    let mut reader = Reader::new(answer);
-    Ok(Hello { node: reader.fixed()?, name: reader.text()?, cluster: reader.fixed()?, is_initialized: reader.flag()? })
 }
 
 #[cfg(test)]

@@ -1,129 +1,146 @@
-//! Writes to the disk. Jobs that arrive during a sync are done together: one sync of the write-ahead log serves all
-//! entries that were appended.
+//! Writes to the disk. Jobs that arrive during a sync are done together: one transaction of the log stores all entries
+//! that were appended (group commit).
 //!
-//! Applying needs no sync, as a restart applies the log's entries again. The database's transaction therefore stays
-//! open. It is committed now and then for readers, and synced when the write-ahead log needs more slots (`logfile.rs`)
-//! and for what is not in the log: votes, identities, a snapshot. The log is always synced first, so that the state on
-//! the disk is never ahead of it.
+//! Applying needs no sync, as a restart applies the log's entries again. The state's transaction therefore stays open.
+//! It is committed now and then for readers, and synced (a checkpoint) after some bytes of log, when the node is idle,
+//! and for a snapshot. Entries are deleted only after a checkpoint that does not need them.
 //!
-//! Replies and effects of an applied entry are released only once this node has the entry durably, because the leader
-//! counts itself among the majority while it is still writing (`log.rs`).
+//! An entry is applied only once this node has it durably. So the state is never ahead of the log, and no reply or
+//! effect leaves a leader that has counted itself among the majority while it was still writing (`log.rs`).
 
 mod apply;
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::storage::LogFlushed;
 use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
-use redb::{Database, Durability, WriteTransaction};
+use redb::{Durability, WriteTransaction};
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::database::{self, LogContents, StateTables, put_raft, row};
-use super::logfile::LogFrame;
-use super::shared::StoreShared;
-use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
+use super::files::StoreFiles;
+use super::log_database::NodeIdentity;
+use super::shared::{DiskLatency, DiskWriter, StoreShared};
+use super::state_database::StateGeneration;
+use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::wire;
-use crate::Effect;
-use crate::state::tables::{Result, Row, StateTable, TableError, TableReader};
+use crate::state::tables::{Result, Row, StateTable, TableError};
 use crate::state::{ReplicatedState, settle_requests};
 
 /// Applied entries become readable after this time, or when a reader asks ([`WriterHandle::make_readable`]). A commit
 /// costs as much as applying a few entries.
 const READABLE_AFTER: Duration = Duration::from_millis(10);
 
-/// Jobs done together have about this many bytes at most, to bound their memory and the latency of the first.
-const GROUP_BYTES: usize = 8 << 20;
+/// Time without a change after which the state is synced, so that a restart knows that the last entry is committed.
+const CHECKPOINT_AFTER: Duration = Duration::from_secs(1);
 
-/// Maximum bytes that an entry takes in the write-ahead log beyond [`wire::entry_size`], including its frame.
-const ENTRY_OVERHEAD: u64 = 64;
+/// Jobs done together have at most the size of about this many entries, to bound the latency of the first.
+const GROUP_ENTRIES: usize = 4;
 
-/// Upper bound of the size of a membership entry in the write-ahead log.
-const MEMBERSHIP_BYTES: u64 = 64 << 10;
+/// Steps of purging after one group, which remove more than a group appends. When a lagging follower times out, a
+/// gigabyte may be due at once, and would stall the leader.
+const PURGE_STEPS_MAX: usize = 16;
 
-/// Returns the simulated latency of the next sync.
-pub type DiskLatency = Arc<dyn Fn() -> Duration + Send + Sync>;
-
-pub(super) struct StoreWriter {
-    database: Arc<Database>,
-    shared: Arc<StoreShared>,
-    state: ReplicatedState,
-    /// Generation of the current state table.
-    generation: u64,
-    log: LogContents,
-    /// The next frame to append to the log.
-    frame: LogFrame,
-    /// Minimum free bytes in the write-ahead log.
-    ahead: u64,
-    /// Uncommitted changes of the database.
-    unfinished: Option<WriteTransaction>,
-    /// Start of `unfinished`.
-    began: Instant,
-    /// The last entry in `unfinished`.
-    unreadable: Option<u64>,
-    /// True if a snapshot has arrived partly, or is not installed yet.
-    is_receiving: bool,
-    /// A purge that waits for the installation of that snapshot.
-    purge_later: Option<(LogId, oneshot::Sender<()>)>,
-    /// True if `unfinished` may stay open: a loop commits it in time.
-    waits: bool,
-    has_failed: bool,
+/// A unit of work for the writer. If `done` is dropped, it may or may not have been written.
+pub(super) enum Job {
+    Log(LogChange),
+    Apply {
+        entries: Vec<LogEntry>,
+        done: oneshot::Sender<Vec<EntryReplies>>,
+    },
+    State(StateChange, oneshot::Sender<()>),
+    /// Syncs the state and closes the files.
+    Close,
 }
 
-/// Replies and effects to release once the log is synced.
-#[derive(Default)]
-struct AfterSync {
-    flushed: Vec<LogFlushed<Types>>,
-    done: Vec<oneshot::Sender<()>>,
-    applied: Vec<(oneshot::Sender<Vec<EntryReplies>>, Vec<EntryReplies>)>,
-    effects: Vec<Effect>,
-    durable: Option<Option<LogId>>,
-    /// True if the database must be synced too.
-    syncs_database: bool,
+pub(super) enum LogChange {
+    Append {
+        entries: Vec<LogEntry>,
+        flushed: Option<LogFlushed<Types>>,
+    },
+    /// Removes the entries after this one.
+    Truncate(Option<LogId>, oneshot::Sender<()>),
+    SaveVote(Vote, oneshot::Sender<()>),
+    SaveIdentity(NodeIdentity, oneshot::Sender<()>),
+}
+
+pub(super) enum StateChange {
+    /// Makes applied entries readable.
+    MakeReadable,
+    /// Stores rows of a snapshot; `fresh`: the first ones.
+    Receive { rows: Vec<(StateTable, Row)>, fresh: bool },
+    /// Replaces the state by the received snapshot.
+    Install(Box<SnapshotMeta>),
+    /// Completes when no snapshot is waiting to be installed, or the state includes this entry.
+    AwaitInstall(LogId),
+    /// Returns as much space as possible to the file system.
+    Reclaim,
+}
+
+pub(super) struct StoreWriter {
+    files: Arc<StoreFiles>,
+    shared: Arc<StoreShared>,
+    state: ReplicatedState,
+    current: StateGeneration,
+    /// A snapshot that has arrived partly, or is not installed yet.
+    incoming: Option<StateGeneration>,
+    awaiting_install: Vec<oneshot::Sender<()>>,
+    /// Uncommitted changes of the state.
+    unfinished: Option<WriteTransaction>,
+    /// Start of the most recent transaction of the state.
+    began: Instant,
+    /// Bytes applied or received since the last checkpoint.
+    unsynced: u64,
+    /// The most bytes that were queued since the state was compacted.
+    queued_peak: u64,
+    /// True if entries were purged since the log was compacted.
+    has_purged: bool,
+    /// Dropped after the files are closed.
+    _closed: oneshot::Sender<()>,
 }
 
 impl StoreWriter {
-    pub(super) fn new(
-        database: Arc<Database>,
-        shared: Arc<StoreShared>,
-        state: ReplicatedState,
-        generation: u64,
-        log: LogContents,
-        ahead: u64,
-    ) -> Self {
-        let writer = Self {
-            database,
+    /// Returns the writer, and a channel that closes when it has closed the files. Blocks.
+    pub(super) fn new(files: Arc<StoreFiles>, shared: Arc<StoreShared>) -> Result<(Self, oneshot::Receiver<()>)> {
+        let image = files.image()?;
+        let (state, current) = (ReplicatedState::load(&image, shared.version_supported)?, image.generation()?);
+        drop(image);
+        let (_closed, closed) = oneshot::channel();
+        let mut writer = Self {
+            files,
             shared,
             state,
-            generation,
-            log,
-            frame: LogFrame::default(),
-            ahead,
+            current,
+            incoming: None,
+            awaiting_install: Vec::new(),
             unfinished: None,
             began: clock::now(),
-            unreadable: None,
-            is_receiving: false,
-            purge_later: None,
-            waits: false,
-            has_failed: false,
+            unsynced: 0,
+            queued_peak: u64::MAX,
+            has_purged: true,
+            _closed,
         };
-        writer.publish_all_queues();
-        writer
+        // Also removes the rest of an interrupted snapshot.
+        writer.change(Self::adopt_current)?;
+        writer.checkpoint()?;
+        Ok((writer, closed))
     }
 
     fn run(mut self, jobs: &mpsc::Receiver<Job>) {
-        self.waits = true;
         loop {
-            let first = match self.next(jobs) {
-                Ok(Some(first)) => first,
-                Ok(None) => continue,
-                Err(WriterStopped) => return,
+            let first = match self.deadline() {
+                Some(deadline) => jobs.recv_timeout(deadline.saturating_duration_since(clock::now())),
+                None => jobs.recv().map_err(Into::into),
             };
-            if !self.write(together(first, || jobs.try_recv().ok())) {
+            let group = match first {
+                Ok(first) => self.group(first, || jobs.try_recv().ok()),
+                Err(mpsc::RecvTimeoutError::Timeout) => Vec::new(),
+                Err(mpsc::RecvTimeoutError::Disconnected) => return,
+            };
+            if !self.write(group) {
                 return;
             }
         }
@@ -131,355 +148,291 @@ impl StoreWriter {
 
     /// Runs the writer as a task, with simulated sync latency on the runtime's clock.
     async fn run_with_latency(mut self, mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>, latency: DiskLatency) {
-        self.waits = true;
         loop {
-            let next = match &self.unfinished {
+            let first = match self.deadline() {
+                Some(deadline) => tokio::time::timeout_at(deadline, jobs.recv()).await,
                 None => Ok(jobs.recv().await),
-                Some(_) => tokio::time::timeout_at(self.began + READABLE_AFTER, jobs.recv()).await,
             };
-            let jobs = match next {
-                Ok(Some(first)) => together(first, || jobs.try_recv().ok()),
+            let group = match first {
+                Ok(Some(first)) => self.group(first, || jobs.try_recv().ok()),
                 Ok(None) => return,
                 Err(_elapsed) => Vec::new(),
             };
-            if jobs.iter().any(Job::needs_sync) {
-                self.shared.set_writing(true);
+            if group.iter().any(|job| matches!(job, Job::Log(_) | Job::State(StateChange::Install(_), _))) {
+                self.shared.disk.begin();
                 tokio::time::sleep(latency()).await;
             }
-            if !self.write(jobs) {
+            if !self.write(group) {
                 return;
             }
         }
     }
 
-    /// Waits for a job. Returns `None` if applied entries were committed instead.
-    fn next(&mut self, jobs: &mpsc::Receiver<Job>) -> std::result::Result<Option<Job>, WriterStopped> {
-        if self.unfinished.is_none() {
-            return jobs.recv().map(Some).map_err(|_gone| WriterStopped);
-        }
-        let left = (self.began + READABLE_AFTER).saturating_duration_since(clock::now());
-        match jobs.recv_timeout(left) {
-            Ok(job) => Ok(Some(job)),
-            Err(mpsc::RecvTimeoutError::Timeout) if self.write(Vec::new()) => Ok(None),
-            Err(_gone) => Err(WriterStopped),
+    /// Returns when the state is due to be committed or synced.
+    fn deadline(&self) -> Option<Instant> {
+        match self.unfinished {
+            Some(_) => Some(self.began + READABLE_AFTER),
+            None => (self.unsynced > 0).then(|| self.began + CHECKPOINT_AFTER),
         }
     }
 
-    /// Executes the jobs, or commits if there are none. Returns false if the writer has failed, now or before.
+    fn group(&self, first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
+        let mut size = first.size();
+        let mut group = vec![first];
+        while size < GROUP_ENTRIES * self.shared.budget.entry {
+            let Some(job) = next() else { break };
+            size += job.size();
+            group.push(job);
+        }
+        group
+    }
+
+    /// Executes the jobs, or what is due if there are none. Returns false if the writer must be dropped: after an
+    /// error, the state in memory may be ahead of the database.
     fn write(&mut self, jobs: Vec<Job>) -> bool {
-        if self.has_failed {
-            return false;
-        }
-        // Stays set after an error or a panic: the state in memory may be ahead of the database then.
-        self.has_failed = true;
-        self.shared.set_writing(true);
+        let closes = jobs.iter().any(|job| matches!(job, Job::Close));
+        self.shared.disk.begin();
         let written = self.write_all(jobs);
-        self.shared.set_writing(false);
-        match written {
-            Ok(()) => self.has_failed = false,
-            Err(error) => self.shared.fail(&error),
-        }
-        !self.has_failed
+        self.shared.disk.end();
+        written.inspect_err(|error| self.shared.fail(error.into())).is_ok() && !closes
     }
 
     fn write_all(&mut self, jobs: Vec<Job>) -> Result<()> {
-        let room = jobs.iter().map(Job::room).sum();
-        if self.log.file.room() < room {
-            self.make_room(room)?;
+        if jobs.is_empty() {
+            return if self.unfinished.is_some() { self.commit() } else { self.checkpoint() };
         }
-        let must_commit = jobs.is_empty() || jobs.iter().any(|job| matches!(job, Job::MakeReadable { .. }));
-        let mut after = AfterSync::default();
-        for group in grouped(jobs) {
-            match group {
-                JobGroup::One(Job::Append { entries, last, flushed }) => {
-                    self.append(&entries)?;
-                    after.flushed.extend(flushed);
-                    after.durable = Some(Some(last));
+        let mut pending = Vec::new();
+        for job in jobs {
+            match job {
+                Job::Log(change) => pending.push(change),
+                Job::Apply { entries, done } => {
+                    // Replies to durable entries need not wait for the sync of later ones.
+                    if entries.last().map(|last| last.log_id) > *self.shared.durable.borrow() {
+                        self.write_log(std::mem::take(&mut pending))?;
+                    }
+                    let _gone = done.send(self.change(|writer, state| writer.apply(state, entries))?).is_err();
                 }
-                JobGroup::One(Job::Truncate { from, last, done }) => {
-                    self.frame.cut(from);
-                    after.durable = Some(last);
-                    after.done.push(done);
+                Job::State(change, done) => {
+                    self.write_log(std::mem::take(&mut pending))?;
+                    self.write_state(change, done)?;
                 }
-                group => self.change(group, &mut after)?,
+                Job::Close => self.checkpoint()?,
             }
         }
-        self.log.file.write(&mut self.frame)?;
-        self.sync()?;
-        if after.syncs_database || must_commit || !self.waits || self.is_overdue() {
-            self.commit(after.syncs_database)?;
+        self.write_log(pending)?;
+        for _ in 0..PURGE_STEPS_MAX {
+            let Some(upto) = self.surplus() else { break };
+            self.purge(upto)?;
         }
-        self.release(after);
-        if self.log.file.room() < self.ahead {
-            self.make_room(0)?;
-        }
-        Ok(())
-    }
-
-    /// Does jobs that change the database.
-    fn change(&mut self, group: JobGroup, after: &mut AfterSync) -> Result<()> {
-        // They may read the log.
-        self.log.file.write(&mut self.frame)?;
-        let transaction = match self.unfinished.take() {
-            Some(transaction) => transaction,
-            None => self.begin()?,
-        };
-        match group {
-            JobGroup::Applies(applies) => self.apply(&transaction, applies, after)?,
-            JobGroup::One(job) => self.write_one(&transaction, job, after)?,
-        }
-        self.unfinished = Some(transaction);
-        Ok(())
-    }
-
-    fn begin(&mut self) -> Result<WriteTransaction> {
-        self.began = clock::now();
-        self.database.begin_write().map_err(TableError::database)
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.unfinished.is_some() && clock::now() >= self.began + READABLE_AFTER
-    }
-
-    /// Syncs the write-ahead log if it has changed.
-    fn sync(&self) -> Result<()> {
-        if self.log.file.is_synced() {
-            return Ok(());
-        }
-        let began = clock::now();
-        self.log.file.sync()?;
-        self.shared.counters.synced(clock::now().saturating_duration_since(began));
-        Ok(())
-    }
-
-    /// Adds slots to the write-ahead log. The database must have the new layout before they are used.
-    fn make_room(&mut self, room: u64) -> Result<()> {
-        self.log.file.grow(room + 2 * self.ahead)?;
-        if self.unfinished.is_none() {
-            self.unfinished = Some(self.begin()?);
-        }
-        self.commit(true)
-    }
-
-    /// Commits the open transaction, durably if `syncs_database`. The write-ahead log must be synced.
-    fn commit(&mut self, syncs_database: bool) -> Result<()> {
-        let Some(mut transaction) = self.unfinished.take() else { return Ok(()) };
-        if syncs_database {
-            put_raft(&mut raft_table(&transaction)?, row::LOG, &self.log.file.kept().encode())?;
+        if self.unsynced >= self.shared.budget.checkpoint() {
+            self.checkpoint()
+        } else if clock::now() >= self.began + READABLE_AFTER {
+            self.commit()
         } else {
-            transaction.set_durability(Durability::None).map_err(TableError::database)?;
+            Ok(())
         }
-        transaction.commit().map_err(TableError::database)?;
-        if syncs_database {
-            self.log.file.release();
-        }
-        if let Some(readable) = self.unreadable.take() {
-            self.shared.visible.send_replace(Some(readable));
-        }
-        Ok(())
     }
 
-    fn write_one(&mut self, transaction: &WriteTransaction, job: Job, after: &mut AfterSync) -> Result<()> {
-        match job {
-            Job::SaveVote { vote, done } => {
-                let row = wire::encoded(24, |writer| wire::write_vote(writer, &vote));
-                put_raft(&mut raft_table(transaction)?, row::VOTE, &row)?;
-                after.syncs_database = true;
-                after.done.push(done);
-            }
-            // openraft purges the log as soon as it has requested the installation of a snapshot. Until that is done,
-            // entries that are being applied to the former state still need the log, and so would a restart.
-            Job::Purge { upto, done } if self.is_receiving && self.shared.applied().0.next_index() <= upto.index => {
-                cov_mark::hit!(log_goes_with_the_installed_state);
-                self.purge_later = Some((upto, done));
-            }
-            Job::Purge { upto, done } => {
-                self.purge(transaction, &upto, after)?;
-                after.done.push(done);
-            }
-            Job::SaveRow { name, value, done } => {
-                put_raft(&mut raft_table(transaction)?, name, &value)?;
-                after.syncs_database = true;
-                after.done.push(done);
-            }
-            Job::Receive { rows, fresh, done } => {
-                self.receive(transaction, rows, fresh)?;
-                after.done.push(done);
-            }
-            Job::Install { meta, done } => {
-                self.install(transaction, &meta, after)?;
-                after.syncs_database = true;
-                after.done.push(done);
-            }
-            Job::Apply { entries, done } => self.apply(transaction, vec![(entries, done)], after)?,
-            Job::MakeReadable { done } => after.done.push(done),
-            Job::Append { .. } | Job::Truncate { .. } => unreachable!("they do not change the database"),
-        }
-        Ok(())
-    }
-
-    fn append(&mut self, entries: &[LogEntry]) -> Result<()> {
-        for entry in entries {
-            self.frame.entry(entry);
-            if self.frame.is_full() {
-                self.log.file.write(&mut self.frame)?;
-            }
-            self.shared.wrote(entry.log_id.index, wire::entry_size(entry) as u64);
-        }
-        Ok(())
-    }
-
-    /// Purges the log with the next sync of the database: entries that reappear after a crash do no harm.
-    fn purge(&mut self, transaction: &WriteTransaction, upto: &LogId, after: &mut AfterSync) -> Result<()> {
-        self.settle(transaction, upto.index.saturating_add(1))?;
-        let row = wire::encoded(24, |writer| wire::write_log_id(writer, upto));
-        put_raft(&mut raft_table(transaction)?, row::PURGED, &row)?;
-        self.log.file.purge(upto.index);
-        if self.shared.durable.borrow().is_none_or(|durable| durable.index < upto.index) {
-            after.durable = Some(Some(*upto));
-            // The next entry does not follow the last one in the file.
-            after.syncs_database = true;
-        }
-        Ok(())
-    }
-
-    /// Copies queued requests to the state before their entries are purged.
-    fn settle(&mut self, transaction: &WriteTransaction, below: u64) -> Result<()> {
-        if below <= self.log.settled {
+    /// Stores changes of the log with one sync.
+    fn write_log(&self, changes: Vec<LogChange>) -> Result<()> {
+        if changes.is_empty() {
             return Ok(());
         }
-        let mut state = StateTables::open(transaction, self.generation, &self.log)?;
-        for index in self.log.settled..below {
-            if let Some(content) = state.entry(index)? {
-                settle_requests(&mut state, index, &content)?;
+        let (log, mut last) = (self.files.log.begin()?, *self.shared.durable.borrow());
+        for change in &changes {
+            match change {
+                LogChange::Append { entries, .. } => {
+                    log.append(entries, self.shared.committed())?;
+                    entries.iter().for_each(|entry| self.shared.wrote(entry.log_id.index, wire::entry_size(entry)));
+                    last = entries.last().map(|entry| entry.log_id).or(last);
+                }
+                LogChange::Truncate(kept, _) => {
+                    log.delete(kept.next_index()..u64::MAX)?;
+                    last = *kept;
+                }
+                LogChange::SaveVote(vote, _) => log.save_vote(vote)?,
+                LogChange::SaveIdentity(identity, _) => log.save_identity(identity)?,
             }
         }
-        state.put_raft(row::SETTLED, &below.to_be_bytes())?;
-        drop(state);
-        self.log.settled = below;
+        log.commit()?;
+        self.shared.counters.synced(self.shared.disk.synced());
+        self.shared.durable.send_replace(last);
+        for change in changes {
+            match change {
+                LogChange::Append { flushed, .. } => flushed.into_iter().for_each(|done| done.log_io_completed(Ok(()))),
+                LogChange::Truncate(_, done) | LogChange::SaveVote(_, done) | LogChange::SaveIdentity(_, done) => {
+                    let _gone = done.send(()).is_err();
+                }
+            }
+        }
         Ok(())
     }
 
-    /// Publishes and answers. Receivers may be gone when the node stops.
-    fn release(&self, after: AfterSync) {
-        if let Some(durable) = after.durable {
-            self.shared.durable.send_replace(durable);
+    fn write_state(&mut self, change: StateChange, done: oneshot::Sender<()>) -> Result<()> {
+        match change {
+            StateChange::MakeReadable => self.commit()?,
+            StateChange::Receive { rows, fresh } => self.change(|writer, state| writer.receive(state, rows, fresh))?,
+            StateChange::Install(meta) => self.install(*meta)?,
+            StateChange::AwaitInstall(last)
+                if self.incoming.is_some() && self.current.progress.applied < Some(last) =>
+            {
+                cov_mark::hit!(log_goes_with_the_installed_state);
+                self.awaiting_install.push(done);
+                return Ok(());
+            }
+            StateChange::AwaitInstall(_) => {}
+            StateChange::Reclaim => self.reclaim()?,
         }
-        for flushed in after.flushed {
-            flushed.log_io_completed(Ok(()));
-        }
-        for (done, answers) in after.applied {
-            let _gone = done.send(answers).is_err();
-        }
-        self.emit(after.effects);
-        for done in after.done {
-            let _gone = done.send(()).is_err();
-        }
+        let _gone = done.send(()).is_err();
+        Ok(())
     }
 
-    fn emit(&self, effects: Vec<Effect>) {
-        for effect in effects {
-            let _gone = self.shared.effects.send(effect).is_err();
+    /// Changes the state in its open transaction.
+    fn change<T>(&mut self, change: impl FnOnce(&mut Self, &WriteTransaction) -> Result<T>) -> Result<T> {
+        let transaction = self.transaction()?;
+        let changed = change(self, &transaction)?;
+        self.unfinished = Some(transaction);
+        Ok(changed)
+    }
+
+    fn transaction(&mut self) -> Result<WriteTransaction> {
+        if let Some(transaction) = self.unfinished.take() {
+            return Ok(transaction);
+        }
+        self.began = clock::now();
+        self.files.state.write()
+    }
+
+    /// Makes the state readable without a sync.
+    fn commit(&mut self) -> Result<()> {
+        let Some(mut transaction) = self.unfinished.take() else { return Ok(()) };
+        transaction.set_durability(Durability::None)?;
+        self.finish(transaction)
+    }
+
+    /// Syncs the state, and releases the entries that it no longer needs.
+    fn checkpoint(&mut self) -> Result<()> {
+        let transaction = self.transaction()?;
+        self.finish(transaction)?;
+        self.unsynced = 0;
+        let purged = self.current.progress.purged;
+        self.shared.purged.send_if_modified(|known| std::mem::replace(known, purged) != purged);
+        self.files.log.release(purged.next_index());
+        Ok(())
+    }
+
+    fn finish(&mut self, transaction: WriteTransaction) -> Result<()> {
+        self.current.save(&transaction)?;
+        transaction.commit()?;
+        self.shared.visible.send_replace(self.current.progress.applied.map(|applied| applied.index));
+        Ok(())
+    }
+
+    fn surplus(&self) -> Option<u64> {
+        self.shared.retention.lock().surplus(self.current.progress.applied?.index, clock::now())
+    }
+
+    /// Copies the queued requests of applied entries to the state, so that the next checkpoint releases the entries.
+    fn purge(&mut self, upto: u64) -> Result<()> {
+        while self.current.progress.purged.next_index() <= upto {
+            let index = self.current.progress.purged.next_index();
+            let entries = self.files.log.entries(index..upto + 1, self.shared.budget.entry)?;
+            let last = entries.last().ok_or(TableError::CorruptLog { index, problem: "is missing" })?.log_id;
+            self.change(|writer, state| {
+                let mut tables = writer.current.tables(state)?;
+                entries.iter().try_for_each(|entry| match &entry.payload {
+                    EntryPayload::Normal(content) => settle_requests(&mut tables, entry.log_id.index, &content.0),
+                    EntryPayload::Blank | EntryPayload::Membership(_) => Ok(()),
+                })
+            })?;
+            self.current.progress.purged = Some(last);
+            self.has_purged = true;
+        }
+        self.shared.retention.lock().purged(upto);
+        Ok(())
+    }
+
+    /// Shrinks the files once the queue has drained to half of its peak. Before that there is little to gain, and
+    /// purging would copy most of the log.
+    fn reclaim(&mut self) -> Result<()> {
+        let (_, queued) = self.state.queue.totals();
+        if queued >= self.queued_peak / 2 {
+            return Ok(());
+        }
+        let applied = self.current.progress.applied.map(|applied| applied.index);
+        let slowest = self.shared.retention.lock().slowest(clock::now());
+        if let Some(applied) = applied.filter(|_| queued < self.shared.free_bytes().unwrap_or(0) / 4) {
+            self.purge(applied.min(slowest.unwrap_or(applied)))?;
+        }
+        self.checkpoint()?;
+        self.files.log.begin()?.commit()?;
+        self.has_purged = self.has_purged && !self.files.log.database.compact()?;
+        if self.files.state.compact()? && !self.has_purged {
+            self.queued_peak = queued;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for StoreWriter {
+    /// Closing writes to the disk, so it is not left to the last reader.
+    fn drop(&mut self) {
+        self.unfinished = None;
+        self.files.close();
+    }
+}
+
+impl Job {
+    fn size(&self) -> usize {
+        match self {
+            Self::Log(LogChange::Append { entries, .. }) | Self::Apply { entries, .. } => {
+                entries.iter().map(wire::entry_size).sum()
+            }
+            _ => 256,
         }
     }
 }
 
-fn raft_table(transaction: &WriteTransaction) -> Result<redb::Table<'_, &'static [u8], &'static [u8]>> {
-    transaction.open_table(database::RAFT).map_err(TableError::database)
-}
-
-fn put_applied(state: &mut StateTables<'_>, applied: &LogId) -> Result<()> {
-    let row = wire::encoded(24, |writer| wire::write_log_id(writer, applied));
-    state.put_raft(row::APPLIED, &row)
-}
-
-fn put_membership(state: &mut StateTables<'_>, membership: &StoredMembership) -> Result<()> {
-    let row = wire::encoded(256, |writer| wire::write_stored_membership(writer, membership));
-    state.put_raft(row::MEMBERSHIP, &row)
-}
-
-/// A unit of work for the writer. If `done` is dropped, it may or may not have been written.
-pub(super) enum Job {
-    Append {
-        entries: Vec<LogEntry>,
-        last: LogId,
-        flushed: Option<LogFlushed<Types>>,
-    },
-    SaveVote {
-        vote: Vote,
-        done: oneshot::Sender<()>,
-    },
-    /// Removes entries from index `from` on.
-    Truncate {
-        from: u64,
-        last: Option<LogId>,
-        done: oneshot::Sender<()>,
-    },
-    /// Removes entries up to and including this one.
-    Purge {
-        upto: LogId,
-        done: oneshot::Sender<()>,
-    },
-    Apply {
-        entries: Vec<LogEntry>,
-        done: oneshot::Sender<Vec<EntryReplies>>,
-    },
-    /// Rows of a snapshot; `fresh`: the first ones.
-    Receive {
-        rows: Vec<(StateTable, Row)>,
-        fresh: bool,
-        done: oneshot::Sender<()>,
-    },
-    /// Replaces the state by the received snapshot.
-    Install {
-        meta: Box<SnapshotMeta>,
-        done: oneshot::Sender<()>,
-    },
-    SaveRow {
-        name: &'static str,
-        value: Bytes,
-        done: oneshot::Sender<()>,
-    },
-    /// Makes applied entries readable.
-    MakeReadable {
-        done: oneshot::Sender<()>,
-    },
-}
-
-/// Sends jobs to the writer; see [`crate::DiskWriter`].
+/// Sends jobs to the writer; see [`DiskWriter`].
 pub(super) enum WriterHandle {
     Thread(mpsc::Sender<Job>),
-    Inline(Box<Mutex<StoreWriter>>),
-    Task(tokio::sync::mpsc::UnboundedSender<Job>),
+    Inline(Box<Mutex<Option<StoreWriter>>>),
+    Task { jobs: tokio::sync::mpsc::UnboundedSender<Job>, _task: JoinSet<()> },
 }
 
 /// The writer has stopped before the job was done.
 #[derive(Debug, thiserror::Error)]
-#[error("the store has failed: restart the node, and see its log for the reason")]
+#[error("the store was closed")]
 pub(super) struct WriterStopped;
 
 impl WriterHandle {
-    pub(super) fn thread(writer: StoreWriter) -> std::io::Result<(Self, std::thread::JoinHandle<()>)> {
-        let (sender, jobs) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("store".to_owned()).spawn(move || writer.run(&jobs))?;
-        Ok((Self::Thread(sender), thread))
-    }
-
-    pub(super) fn inline(writer: StoreWriter) -> Self {
-        Self::Inline(Box::new(Mutex::new(writer)))
-    }
-
-    pub(super) fn task(writer: StoreWriter, latency: DiskLatency, tasks: &mut JoinSet<()>) -> Self {
-        let (sender, jobs) = tokio::sync::mpsc::unbounded_channel();
-        tasks.spawn(writer.run_with_latency(jobs, latency));
-        Self::Task(sender)
+    /// Starts the writer. It ends with [`Job::Close`], after an error, or when the handle is dropped.
+    pub(super) fn start(writer: StoreWriter, context: DiskWriter) -> std::io::Result<Self> {
+        Ok(match context {
+            DiskWriter::Thread => {
+                let (sender, jobs) = mpsc::channel();
+                std::thread::Builder::new().name("store".to_owned()).spawn(move || writer.run(&jobs))?;
+                Self::Thread(sender)
+            }
+            DiskWriter::Inline => Self::Inline(Box::new(Mutex::new(Some(writer)))),
+            DiskWriter::Task(latency) => {
+                let (sender, jobs) = tokio::sync::mpsc::unbounded_channel();
+                Self::Task { jobs: sender, _task: JoinSet::from_iter([writer.run_with_latency(jobs, latency)]) }
+            }
+        })
     }
 
     pub(super) fn submit(&self, job: Job) -> std::result::Result<(), WriterStopped> {
         match self {
-            Self::Thread(sender) => sender.send(job).map_err(|_job| WriterStopped),
-            Self::Task(sender) => sender.send(job).map_err(|_job| WriterStopped),
-            Self::Inline(writer) => writer.lock().write(vec![job]).then_some(()).ok_or(WriterStopped),
+            Self::Thread(jobs) => jobs.send(job).map_err(|_job| WriterStopped),
+            Self::Task { jobs, .. } => jobs.send(job).map_err(|_job| WriterStopped),
+            Self::Inline(writer) => {
+                // No loop commits later.
+                let jobs = vec![job, Job::State(StateChange::MakeReadable, oneshot::channel().0)];
+                let mut writer = writer.lock();
+                writer.take_if(|writer| !writer.write(jobs));
+                writer.is_some().then_some(()).ok_or(WriterStopped)
+            }
         }
     }
 
@@ -492,74 +445,16 @@ impl WriterHandle {
         answer.await.map_err(|_dropped| WriterStopped)
     }
 
+    pub(super) async fn change(&self, change: StateChange) -> std::result::Result<(), WriterStopped> {
+        self.ask(|done| Job::State(change, done)).await
+    }
+
     /// Waits until applied entries are readable.
     pub(super) async fn make_readable(&self, shared: &StoreShared) -> std::result::Result<(), WriterStopped> {
-        let applied = shared.applied().0.map(|applied| applied.index);
+        let applied = shared.applied.lock().last.map(|applied| applied.index);
         if applied <= *shared.visible.borrow() {
             return Ok(());
         }
-        self.ask(|done| Job::MakeReadable { done }).await
+        self.change(StateChange::MakeReadable).await
     }
-}
-
-impl Job {
-    pub(super) fn needs_sync(&self) -> bool {
-        // Received rows need no sync before they are installed.
-        !matches!(self, Self::Apply { .. } | Self::Receive { .. } | Self::MakeReadable { .. } | Self::Purge { .. })
-    }
-
-    /// Returns the maximum bytes that the job takes in the write-ahead log.
-    pub(super) fn room(&self) -> u64 {
-        match self {
-            Self::Append { entries, .. } => entries.iter().map(room_of).sum(),
-            _ => ENTRY_OVERHEAD,
-        }
-    }
-
-    fn size(&self) -> usize {
-        match self {
-            Self::Append { entries, .. } | Self::Apply { entries, .. } => entries.iter().map(wire::entry_size).sum(),
-            Self::Receive { rows, .. } => rows.iter().map(|(_, (key, value))| key.len() + value.len()).sum(),
-            _ => 256,
-        }
-    }
-}
-
-fn room_of(entry: &LogEntry) -> u64 {
-    match entry.payload {
-        EntryPayload::Membership(_) => MEMBERSHIP_BYTES,
-        _ => wire::entry_size(entry) as u64 + ENTRY_OVERHEAD,
-    }
-}
-
-/// The next jobs, up to [`GROUP_BYTES`].
-fn together(first: Job, mut next: impl FnMut() -> Option<Job>) -> Vec<Job> {
-    let mut size = first.size();
-    let mut together = vec![first];
-    while size < GROUP_BYTES {
-        let Some(job) = next() else { break };
-        size += job.size();
-        together.push(job);
-    }
-    together
-}
-
-/// Consecutive applies share their open tables.
-enum JobGroup {
-    Applies(Vec<Apply>),
-    One(Job),
-}
-
-type Apply = (Vec<LogEntry>, oneshot::Sender<Vec<EntryReplies>>);
-
-fn grouped(jobs: Vec<Job>) -> Vec<JobGroup> {
-    let mut groups = Vec::new();
-    for job in jobs {
-        match (job, groups.last_mut()) {
-            (Job::Apply { entries, done }, Some(JobGroup::Applies(applies))) => applies.push((entries, done)),
-            (Job::Apply { entries, done }, _) => groups.push(JobGroup::Applies(vec![(entries, done)])),
-            (job, _) => groups.push(JobGroup::One(job)),
-        }
-    }
-    groups
 }

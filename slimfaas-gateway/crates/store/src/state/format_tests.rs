@@ -148,7 +148,7 @@ fn entries_and_rows_have_their_format() {
         let replies = state.apply(index, entry, &mut tables, &mut Vec::new()).unwrap();
         assert!(matches!(replies[..], [BatchReply::Applied(_)]), "{replies:?}");
         state.save(&mut tables).unwrap();
-        assert_eq!(ReplicatedState::load(&tables).unwrap(), state);
+        assert_eq!(ReplicatedState::load(&tables, state.supported).unwrap(), state);
     }
     for (table, key, value) in tables.rows() {
         writeln!(text, "{} {} {}", table.as_str(), hex(key), hex(value)).unwrap();
@@ -182,6 +182,7 @@ fn requests_have_their_format() {
             method: "POST".to_owned(),
             path_and_query: "/a?b=c".to_owned(),
             headers: headers.map(|(name, value)| (name.to_owned(), Bytes::from_static(value))).into(),
+            is_internal: false,
             body,
         };
         let headers: Vec<_> = request.headers.iter().map(|(name, value)| (name.as_str(), &value[..])).collect();

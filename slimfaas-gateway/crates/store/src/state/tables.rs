@@ -88,8 +88,20 @@ impl StateTable {
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
     /// The database or the disk reported an error.
-    #[error("the database failed: check the disk")]
-    Database(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("cannot access the store's files: {0}. Check the volume and its permissions")]
+    Database(Box<dyn std::error::Error + Send + Sync>),
+    /// A write found no space.
+    #[error("no space left on the volume: enlarge it, or remove other files")]
+    Full,
+    /// A file is missing or fails redb's checks, as the text describes.
+    #[error("{0}")]
+    CorruptFile(String),
+    /// The directory with this path has files of format 2.
+    #[error(
+        "{0} has a store of format 2, which this release cannot read. The files are unchanged: let the former build \
+         deliver its queue, then delete them with `slimfaas store reset --force`"
+    )]
+    OldFormat(String),
     /// A row fails its checksum, or contradicts another row.
     #[error("table {} is corrupt at key {}: {problem}", table.as_str(), hex(key))]
     Corrupt {
@@ -121,17 +133,8 @@ pub enum TableError {
 }
 
 impl TableError {
-    pub(crate) fn database(error: impl std::error::Error + Send + Sync + 'static) -> Self {
-        Self::Database(Box::new(error))
-    }
-
     pub(crate) fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
         Self::Corrupt { table, key: key.to_vec(), problem }
-    }
-
-    /// Returns whether the disk returned other bytes than were written.
-    pub(crate) fn is_corruption(&self) -> bool {
-        matches!(self, Self::Corrupt { .. } | Self::CorruptLog { .. })
     }
 
     /// Maps the decoding error of a row whose checksum is valid.

@@ -18,9 +18,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::bodies::{Bodies, BodiesOptions, Missing, StoredBody, UploadError};
+use crate::budget::StoreBudget;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
-use crate::{AssignedRequest, DiskWriter, Effect, LOG_BYTES, Store, StoreError, StoreOptions};
+use crate::volume::Volume;
+use crate::{AssignedRequest, Effect, Storage, Store, StoreOptions};
 
 /// Deadline of every wait; longer than the maintenance interval.
 pub const WAIT: Duration = Duration::from_secs(60);
@@ -66,54 +68,36 @@ impl BodiesCluster {
     }
 
     pub async fn start(&mut self, name: &str) {
-        self.start_with(name, 0).await;
+        self.start_with(name, 0, u64::MAX).await;
     }
 
-    /// Starts a node whose bodies leave `reserve` bytes of the disk free.
-    pub async fn start_with(&mut self, name: &str, reserve: u64) {
+    /// Starts a node that leaves `reserve` bytes of the disk free, and has `quota` bytes for body files.
+    pub async fn start_with(&mut self, name: &str, reserve: u64, quota: u64) {
         let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
         let listen = ([127, 0, 0, 1], 0).into();
         let node = PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).unwrap();
         let dir = self.dir.path().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::create_dir_all(dir.join("bodies")).unwrap();
         let address = node.address();
         self.listed.send_modify(|listed| {
             let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
             *listed = others.chain([Peer { name: name.into(), address, ready: true }]).collect();
         });
-        let options = || StoreOptions {
-            name: name.into(),
-            dir: dir.clone(),
-            backend: None,
-            writer: DiskWriter::Thread,
+        let (store, running, mut effects) = Store::new(StoreOptions {
             transport: Arc::new(node.client()),
             peers: self.listed.subscribe(),
-            desired: watch::Sender::default().subscribe(),
-            bootstrap_after: Duration::ZERO,
-            log_bytes: LOG_BYTES,
-        };
-        let opened = async {
-            loop {
-                // The tasks of a killed node keep its file open until each is dropped.
-                match Store::open(options()).await {
-                    Err(StoreError::Unopened(problem)) if problem.contains("already open") => {
-                        tokio::time::sleep(Duration::from_millis(10)).await;
-                    }
-                    opened => return opened.unwrap(),
-                }
-            }
-        };
-        let opened = tokio::time::timeout(WAIT, opened).await.expect("the former node's file is released");
-        let (store, running, mut effects) = opened;
-        let (bodies, work) = Bodies::open(BodiesOptions {
+            budget: StoreBudget { reserve, ..StoreBudget::largest() },
+            ..StoreOptions::alone(name, Storage::Volume(Volume::at(&dir)))
+        })
+        .unwrap();
+        let (bodies, work) = Bodies::new(BodiesOptions {
             name: name.into(),
             dir: dir.join("bodies"),
-            reserve,
+            quota,
             store: store.clone(),
             client: Some(node.client()),
             peers: self.listed.subscribe(),
-        })
-        .unwrap();
+        });
         [CallKind::Raft, CallKind::Snapshot].into_iter().for_each(|kind| node.register(kind, Arc::new(store.clone())));
         node.register(CallKind::BodyWrite, bodies.writes());
         node.register(CallKind::BodyRead, bodies.reads());
@@ -122,6 +106,7 @@ impl BodiesCluster {
         let listed = self.listed.subscribe();
         tasks.spawn(async move { node.run(listed, drained).await.unwrap() });
         tasks.spawn(running.run(std::future::pending()));
+        super::cluster::until_opened(&store).await;
         tasks.spawn(work.run(std::future::pending()));
         let (deliver, deliveries) = mpsc::unbounded_channel();
         let of = bodies.clone();
@@ -130,7 +115,7 @@ impl BodiesCluster {
                 match effect {
                     Effect::Deliver(delivery) => drop(deliver.send(delivery)),
                     Effect::ReleaseBody { id, .. } => of.release(id),
-                    Effect::Revoke { .. } | Effect::RevokeAll => {}
+                    Effect::Postpone(_) | Effect::Revoke { .. } | Effect::RevokeAll => {}
                 }
             }
         });

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,10 +14,13 @@ use slimfaas_model::peer::{DesiredNodes, Peer};
 use tokio::sync::{RwLock, oneshot, watch};
 use tokio::task::JoinSet;
 
+use crate::budget::StoreBudget;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, Policy};
+use crate::status::ProblemKind;
 use crate::transport::{Calling, Lane, Transport, TransportError};
-use crate::{DiskWriter, Effect, Effects, Store, StoreError, StoreOptions};
+use crate::volume::Volume;
+use crate::{Effect, Effects, Storage, Store, StoreOptions};
 
 pub const WAIT: Duration = Duration::from_secs(60);
 
@@ -106,25 +108,32 @@ impl StoreCluster {
     }
 
     pub async fn start(&mut self, name: &str) {
+        self.start_with(name, |_| ()).await;
+    }
+
+    pub async fn start_with(&mut self, name: &str, configure: impl FnOnce(&mut StoreOptions)) {
         // Like a pod, it returns with another address.
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
         let dir = self.dir.path().join(name);
         std::fs::create_dir_all(&dir).unwrap();
         self.list(name, Some(at));
-        let opened = async {
-            loop {
-                // The tasks of a killed node keep its file open until each is dropped.
-                match open(&self.net, name, &dir, at, self.listed.subscribe(), self.desired.subscribe()).await {
-                    Err(StoreError::Unopened(problem)) if problem.contains("already open") => {
-                        tokio::time::sleep(Duration::from_millis(10)).await;
-                    }
-                    opened => return opened.unwrap(),
-                }
-            }
+        let mut options = StoreOptions {
+            transport: Arc::new(Port { net: Arc::clone(&self.net), at }),
+            peers: self.listed.subscribe(),
+            desired: self.desired.subscribe(),
+            budget: StoreBudget { log: 1 << 20, reserve: 0, ..StoreBudget::largest() },
+            ..StoreOptions::alone(name, Storage::Volume(Volume::at(dir)))
         };
-        let node = tokio::time::timeout(WAIT, opened).await.expect("the former node's file is released");
-        self.nodes.insert(name.to_owned(), node);
+        configure(&mut options);
+        let (store, worker, effects) = Store::new(options).unwrap();
+        self.net.served.lock().insert(at, store.clone());
+        let (stop, stopped) = oneshot::channel();
+        let tasks = JoinSet::from_iter([worker.run(async {
+            let _dropped = stopped.await.is_err();
+        })]);
+        until_opened(&store).await;
+        self.nodes.insert(name.to_owned(), TestNode { store, effects, at, stop, tasks });
     }
 
     pub fn list(&self, name: &str, at: Option<SocketAddr>) {
@@ -212,33 +221,23 @@ impl StoreCluster {
     }
 }
 
-pub async fn open(
-    net: &Arc<Net>,
-    name: &str,
-    dir: &Path,
-    at: SocketAddr,
-    peers: watch::Receiver<Arc<[Peer]>>,
-    desired: watch::Receiver<DesiredNodes>,
-) -> Result<TestNode, StoreError> {
-    let options = StoreOptions {
-        name: name.into(),
-        dir: dir.to_owned(),
-        backend: None,
-        writer: DiskWriter::Thread,
-        transport: Arc::new(Port { net: Arc::clone(net), at }),
-        peers,
-        desired,
-        bootstrap_after: Duration::ZERO,
-        log_bytes: 1 << 20,
-    };
-    let (store, running, effects) = Store::open(options).await?;
-    net.served.lock().insert(at, store.clone());
-    let (stop, stopped) = oneshot::channel();
-    let mut tasks = JoinSet::new();
-    tasks.spawn(running.run(async {
-        let _dropped = stopped.await.is_err();
-    }));
-    Ok(TestNode { store, effects, at, stop, tasks })
+/// Waits until the files are open or refused. The tasks of a killed node keep them locked until each is dropped.
+pub async fn until_opened(store: &Store) {
+    let mut problems = store.problems();
+    let is_settled = |kind| !matches!(kind, ProblemKind::Opening | ProblemKind::Failed);
+    let opened = problems.wait_for(|problems| problems.iter().all(|problem| is_settled(problem.kind)));
+    assert!(tokio::time::timeout(WAIT, opened).await.is_ok(), "{:?}", store.status());
+}
+
+/// Waits until the store has a problem of this kind, and returns its message.
+pub async fn until_problem(store: &Store, kind: ProblemKind) -> String {
+    let (mut problems, mut message) = (store.problems(), None);
+    let found = problems.wait_for(|problems| {
+        message = problems.iter().find(|problem| problem.kind == kind).map(|problem| problem.message.clone());
+        message.is_some()
+    });
+    let _late = tokio::time::timeout(WAIT, found).await.is_err();
+    message.unwrap_or_else(|| panic!("no {kind:?}: {:?}", store.status()))
 }
 
 pub fn id(number: u64) -> RequestId {

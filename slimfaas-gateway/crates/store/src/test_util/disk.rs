@@ -2,11 +2,18 @@
 //! writes survive a crash: the store's tests enumerate the cases, the simulation draws them from its seed.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 
 use crate::{StorageBackend, StoreBackend};
+
+/// The content of a database file that was just created.
+static EMPTY_DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let disk = SimulatedDisk::default();
+    drop(redb::Builder::new().create_with_backend(disk.database()).expect("the disk works"));
+    std::mem::take(&mut disk.0.lock().files[0].present)
+});
 
 /// A handle to a disk with the two files of a store.
 #[derive(Clone, Debug, Default)]
@@ -14,12 +21,13 @@ pub struct SimulatedDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default)]
 struct DiskState {
-    /// The database and the write-ahead log.
+    /// The databases of the state and of the log.
     files: [FileContent; 2],
     syncs: u64,
     /// The number (from 1) of the sync that fails.
     fails_at: Option<u64>,
     has_failed: bool,
+    is_full: bool,
     ignores_syncs: bool,
 }
 
@@ -77,6 +85,11 @@ impl SimulatedDisk {
         self.0.lock().has_failed = true;
     }
 
+    /// Fails all writes with [`io::ErrorKind::StorageFull`] while set, like a full copy-on-write file system.
+    pub fn set_full(&self, is_full: bool) {
+        self.0.lock().is_full = is_full;
+    }
+
     /// Cuts the power at this sync, counted from now.
     pub fn fail_at(&self, sync: u64) {
         let mut state = self.0.lock();
@@ -88,18 +101,22 @@ impl SimulatedDisk {
         self.0.lock().syncs
     }
 
-    /// Returns the database file.
+    /// Returns the state's file.
     pub fn database(&self) -> SimulatedFile {
         SimulatedFile { disk: self.clone(), number: 0 }
     }
 
-    /// Returns the write-ahead log file.
+    /// Returns the log's file.
     pub fn log(&self) -> SimulatedFile {
         SimulatedFile { disk: self.clone(), number: 1 }
     }
 
-    /// Returns both files as the backend of a store.
+    /// Returns both files as the backend of a store. Missing databases are created out of reach of faults, as a real
+    /// one appears atomically by a rename.
     pub fn backend(&self) -> StoreBackend {
+        for file in self.0.lock().files.iter_mut().filter(|file| file.present.is_empty()) {
+            (file.durable, file.present) = (EMPTY_DATABASE.clone(), EMPTY_DATABASE.clone());
+        }
         StoreBackend::new(self.database(), self.log())
     }
 
@@ -144,6 +161,9 @@ impl SimulatedFile {
     fn change(&self, change: DiskChange) -> io::Result<()> {
         let mut state = self.disk.0.lock();
         state.working()?;
+        if state.is_full && matches!(change, DiskChange::Bytes(..)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let file = &mut state.files[self.number];
         change.apply(&mut file.present);
         file.unsynced.push(change);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::{large, purge_log, until_equal};
 use crate::StoreError;
-use crate::state::queue::command::{Command, Enqueue, Reply};
+use crate::state::queue::command::{Command, Reply};
 use crate::test_util::bodies::until;
 use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, id};
 
@@ -229,22 +230,16 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_node() {
 async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
-    let before = cluster.store("c").role().borrow().last_log;
     cluster.kill("c").await;
-    // Until the log that the node lacks is purged.
-    let enough = async {
-        for number in 2.. {
-            cluster.nodes["a"].propose(enqueue(number, "f")).await;
-            let kept = cluster.nodes.values().all(|node| node.store.first_log() > before);
-            if kept {
-                return number;
-            }
-        }
-        unreachable!("numbers do not end")
-    };
-    let last = tokio::time::timeout(3 * WAIT, enough).await.expect("the log's front is removed");
+    for number in 2..MANY {
+        cluster.nodes["a"].propose(enqueue(number, "f")).await;
+    }
+    purge_log(&cluster).await;
+    // The snapshot takes this request from the log, and the others from the state.
+    cluster.nodes["a"].propose(enqueue(MANY, "f")).await;
     // The leader backs off while the node is away.
-    let offered = || cluster.net.snapshot_calls.load(Ordering::Relaxed);
+    let net = Arc::clone(&cluster.net);
+    let offered = || net.snapshot_calls.load(Ordering::Relaxed);
     let (before, began) = (offered(), slimfaas_runtime::clock::now());
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (attempts, secs) = (offered() - before, began.elapsed().as_secs());
@@ -252,32 +247,27 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     cluster.start("c").await;
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
-    assert_eq!(store.queue(&function("f")).unwrap().ready, last);
-    assert_eq!(store.request(id(2)).unwrap().unwrap(), 2_u64.to_be_bytes().repeat(128));
-    // Until the node has registered its new incarnation, its peers get the deliveries.
-    let delivered = async {
-        for slots in 1.. {
-            cluster.nodes["a"].propose(budget("f", slots)).await;
-            let delivery = cluster.nodes.get_mut("c").unwrap().delivery();
-            if let Ok(delivery) = tokio::time::timeout(Duration::from_millis(100), delivery).await {
-                return delivery;
-            }
-        }
-        unreachable!("numbers do not end")
-    };
-    let (request_id, attempt, _) = tokio::time::timeout(WAIT, delivered).await.expect("it delivers");
-    assert_eq!(cluster.nodes["c"].complete(request_id, attempt, 200).await, Reply::Done);
+    assert_eq!(store.queue(&function("f")).unwrap().ready, MANY);
+    for number in [2, MANY] {
+        assert_eq!(store.request(id(number)).unwrap().unwrap(), number.to_be_bytes().repeat(128));
+    }
+    assert!(offered() > before);
+    // A reply means that the node has registered its new incarnation, so it gets a share of the deliveries.
+    let node = cluster.nodes.get_mut("c").unwrap();
+    node.propose(budget("f", 3)).await;
+    let (request_id, attempt, _) = node.delivery().await;
+    assert_eq!(node.complete(request_id, attempt, 200).await, Reply::Done);
+    until_equal(&cluster).await;
 }
 
 #[tokio::test]
 async fn keeps_the_log_for_a_node_that_receives_a_snapshot() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
-    let known = cluster.store("c").role().borrow().last_log;
     cluster.kill("c").await;
     cluster.list("c", None);
     // Each time several times the log that is kept.
     write_much(&cluster, 1).await;
-    until_purged(&cluster, known).await;
+    purge_log(&cluster).await;
     let net = Arc::clone(&cluster.net);
     let offered = || net.snapshot_calls.load(Ordering::Relaxed);
     let (before, transfer) = (offered(), net.snapshots.write().await);
@@ -301,20 +291,8 @@ const MANY: u64 = 20;
 /// Stores requests of 4 MiB together.
 async fn write_much(cluster: &StoreCluster, time: u64) {
     for number in 0..MANY {
-        let Command::Enqueue(enqueue) = enqueue(time * MANY + number, "f") else { unreachable!() };
-        let large = Enqueue { request: vec![0; 200 << 10].into(), ..enqueue };
-        assert_eq!(cluster.nodes["a"].propose(Command::Enqueue(large)).await, Reply::Done);
+        assert_eq!(cluster.nodes["a"].propose(large(time * MANY + number)).await, Reply::Done);
     }
-}
-
-/// Waits until the log of each node begins after this entry.
-async fn until_purged(cluster: &StoreCluster, index: u64) {
-    let purged = async {
-        while !cluster.nodes.values().all(|node| node.store.first_log() > index) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(WAIT, purged).await.expect("the log's front is removed");
 }
 
 #[tokio::test]
@@ -324,30 +302,28 @@ async fn restores_corrupt_files_from_the_peers() {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
     cluster.store("c").catch_up(WAIT).await.unwrap();
-    cluster.kill("c").await;
+    cluster.stop("c").await;
     let dir = cluster.dir.path().join("c");
-    flip_bit(&dir, &40_u64.to_be_bytes().repeat(128)).await;
+    flip_bits(&dir.join("log.redb"), &40_u64.to_be_bytes().repeat(128));
     cluster.start("c").await;
     cluster.until_voters(3).await;
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.request(id(40)).unwrap().unwrap(), 40_u64.to_be_bytes().repeat(128));
-    for kept in ["store.redb.damaged", "store.log.damaged"] {
+    for kept in ["store.redb.corrupt", "log.redb.corrupt"] {
         assert!(dir.join(kept).try_exists().unwrap(), "corrupt files are kept: {kept}");
     }
+    until("c votes", || store.status().votes).await;
+    cluster.stop("c").await;
+    cluster.start_with("c", |options| options.budget.reserve = u64::MAX).await;
+    until("their space is reclaimed", || !dir.join("store.redb.corrupt").try_exists().unwrap()).await;
 }
 
-/// Flips a bit in the log of a killed node, once its files are closed.
-async fn flip_bit(dir: &std::path::Path, within: &[u8]) {
-    let closed = async {
-        while !crate::raft::tests::is_closed(&dir.join("store.redb")) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(WAIT, closed).await.unwrap();
-    let file = dir.join("store.log");
-    let mut bytes = std::fs::read(&file).unwrap();
-    let at = bytes.windows(within.len()).position(|window| window == within).expect("it is stored");
-    bytes[at] ^= 1;
+/// Flips a bit in each copy of `within`, as free pages may have some too.
+fn flip_bits(file: &std::path::Path, within: &[u8]) {
+    let mut bytes = std::fs::read(file).unwrap();
+    while let Some(at) = bytes.windows(within.len()).position(|window| window == within) {
+        bytes[at] ^= 1;
+    }
     std::fs::write(file, bytes).unwrap();
 }

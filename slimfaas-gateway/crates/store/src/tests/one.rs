@@ -1,8 +1,11 @@
 //! A single node, end to end.
 
+use super::large;
 use crate::state::queue::command::{Command, Enqueue, Reply};
 use crate::state::queue::request::{AttemptEnd, RequestPhase};
-use crate::test_util::cluster::{StoreCluster, budget, enqueue, function, id};
+use crate::status::ProblemKind;
+use crate::test_util::bodies::until;
+use crate::test_util::cluster::{StoreCluster, WAIT, budget, enqueue, function, id, until_opened, until_problem};
 use crate::{Effect, REQUEST_BYTES_MAX, StoreError};
 
 #[tokio::test]
@@ -17,7 +20,7 @@ async fn a_single_node_stores_delivers_and_deletes() {
     assert_eq!(node.complete(id(1), 1, 500).await, Reply::Done);
     assert_eq!(node.delivery().await, (id(1), 2, 2), "the retry is due after 50 ms");
     assert_eq!(node.complete(id(1), 2, 500).await, Reply::Done);
-    node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
+    node.store.catch_up(WAIT).await.unwrap();
     let (dead, next) = node.store.dead_letters(&function("f"), 0, 10).unwrap();
     assert_eq!((dead.len(), next), (1, None));
     let ends: Vec<_> = dead[0].queued.history.iter().map(|attempt| attempt.end.clone()).collect();
@@ -26,7 +29,7 @@ async fn a_single_node_stores_delivers_and_deletes() {
     assert_eq!(node.delivery().await, (id(1), 3, 1));
     assert_eq!(node.complete(id(1), 3, 200).await, Reply::Done);
     assert_eq!(node.store.totals(), (0, 0));
-    node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
+    node.store.catch_up(WAIT).await.unwrap();
     assert_eq!(node.store.request(id(1)).unwrap(), None);
 }
 
@@ -64,7 +67,7 @@ async fn pages_through_dead_letters() {
         node.propose(enqueue(number, "f")).await;
         node.complete(id(number), 1, 400).await;
     }
-    node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
+    node.store.catch_up(WAIT).await.unwrap();
     let (mut seen, mut cursor) = (Vec::new(), Some(0));
     while let Some(from) = cursor {
         let (page, next) = node.store.dead_letters(&function("f"), from, 2).unwrap();
@@ -76,30 +79,16 @@ async fn pages_through_dead_letters() {
 }
 
 #[tokio::test]
-async fn reports_a_corrupt_log_entry() {
-    let disk = crate::test_util::disk::SimulatedDisk::default();
-    let node = super::power::start(&disk, crate::DiskWriter::Thread).await.unwrap();
-    let long = 7_u64.to_be_bytes().repeat(128);
-    node.store.propose(enqueue(7, "f"), crate::test_util::cluster::WAIT).await.unwrap();
-    node.store.propose(enqueue(8, "f"), crate::test_util::cluster::WAIT).await.unwrap();
-    node.store.catch_up(crate::test_util::cluster::WAIT).await.unwrap();
-    assert_eq!(disk.flip_bits_in(&long), 1, "it is in the log");
-    let again = disk.after_power_failure(super::disk::SurvivingWrites::Nothing);
-    let opened = super::power::start(&again, crate::DiskWriter::Thread).await;
-    let Err(error) = opened else { panic!("a corrupt file is opened") };
-    let named = error.to_string();
-    assert!(named.contains("log entry ") && named.contains("checksum mismatch"), "{error}");
-}
-
-#[tokio::test]
-async fn the_store_fails_when_raft_ends() {
+async fn reopens_the_store_when_raft_ends() {
     let cluster = StoreCluster::of(&["a"]).await;
     let node = &cluster.nodes["a"];
+    node.propose(enqueue(1, "f")).await;
     node.store.abort().await;
-    let mut failure = node.store.failure();
-    let reason = tokio::time::timeout(crate::test_util::cluster::WAIT, failure.wait_for(Option::is_some)).await;
-    let reason = reason.expect("soon").expect("the store exists").clone();
-    assert!(reason.is_some_and(|reason| reason.contains("Raft stopped unexpectedly")));
+    let message = until_problem(&node.store, ProblemKind::Failed).await;
+    assert!(message.contains("Raft stopped unexpectedly"), "{message}");
+    until_opened(&node.store).await;
+    node.propose(enqueue(2, "f")).await;
+    assert_eq!(node.store.totals().0, 2);
 }
 
 #[tokio::test]
@@ -109,7 +98,7 @@ async fn rejects_requests_that_are_too_large_for_the_log() {
     for (bytes, expected) in [(REQUEST_BYTES_MAX, Ok(Reply::Done)), (REQUEST_BYTES_MAX + 1, Err(StoreError::TooLarge))]
     {
         let enqueue = Enqueue { request: vec![0; bytes].into(), ..enqueue.clone() };
-        let reply = cluster.store("a").propose(Command::Enqueue(enqueue), crate::test_util::cluster::WAIT).await;
+        let reply = cluster.store("a").propose(Command::Enqueue(enqueue), WAIT).await;
         assert_eq!(reply, expected, "{bytes}");
     }
 }
@@ -117,22 +106,13 @@ async fn rejects_requests_that_are_too_large_for_the_log() {
 #[tokio::test]
 async fn purges_the_log_of_former_processes() {
     let mut cluster = StoreCluster::of(&["a"]).await;
-    let Command::Enqueue(enqueue) = enqueue(1, "f") else { unreachable!() };
     // Each process writes less than the 1 MiB that is kept.
-    for life in 0..5 {
+    for life in 0..3 {
         for number in 0..3 {
-            let request = vec![0; 200 << 10].into();
-            let large = Enqueue { id: id(life * 3 + number), request, ..enqueue.clone() };
-            assert_eq!(cluster.nodes["a"].propose(Command::Enqueue(large)).await, Reply::Done);
+            assert_eq!(cluster.nodes["a"].propose(large(life * 3 + number)).await, Reply::Done);
         }
         cluster.kill("a").await;
         cluster.start("a").await;
     }
-    let store = cluster.store("a");
-    let is_cut = async {
-        while store.first_log() == 0 {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(crate::test_util::cluster::WAIT, is_cut).await.expect("the front of the log is removed");
+    until("the log is purged", || cluster.store("a").first_log() > 0).await;
 }

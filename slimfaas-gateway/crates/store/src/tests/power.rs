@@ -1,48 +1,18 @@
-//! Cuts the power at each sync of a run in turn. Everything acknowledged before must be there afterwards.
+//! Cuts the power at each sync of a run in turn: those of the log, and the checkpoints that let it be purged.
+//! Everything acknowledged before must be there afterwards.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
-
+use super::SingleNode;
 use super::disk::{Half, SurvivingWrites};
+use crate::DiskWriter;
 use crate::state::queue::command::{Command, Reply};
 use crate::state::queue::request::{AttemptEnd, RequestPhase};
-use crate::test_util::cluster::{Net, Port, WAIT, budget, enqueue, function, id};
+use crate::state::tables::{StateTable, TableReader};
+use crate::status::ProblemKind;
+use crate::test_util::cluster::{WAIT, budget, enqueue, function, id, until_problem};
 use crate::test_util::disk::SimulatedDisk;
-use crate::{DiskWriter, Effects, Store, StoreOptions};
-
-pub(super) struct SingleNode {
-    pub(super) store: Store,
-    effects: Effects,
-    _stop: oneshot::Sender<()>,
-    _tasks: JoinSet<()>,
-}
-
-pub(super) async fn start(disk: &SimulatedDisk, writer: DiskWriter) -> Result<SingleNode, crate::StoreError> {
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let options = StoreOptions {
-        name: "a".into(),
-        dir: std::path::PathBuf::new(),
-        backend: Some(disk.backend()),
-        writer,
-        transport: Arc::new(Port { net: Arc::new(Net::default()), at }),
-        peers: watch::Sender::new(Arc::new([]) as _).subscribe(),
-        desired: watch::Sender::default().subscribe(),
-        bootstrap_after: Duration::ZERO,
-        log_bytes: 1 << 20,
-    };
-    let (store, running, effects) = Store::open(options).await?;
-    let (stop, stopped) = oneshot::channel();
-    let mut tasks = JoinSet::new();
-    tasks.spawn(running.run(async {
-        let _dropped = stopped.await.is_err();
-    }));
-    Ok(SingleNode { store, effects, _stop: stop, _tasks: tasks })
-}
 
 /// Operations that the store acknowledged before the power failure.
 #[derive(Debug, Default)]
@@ -53,7 +23,7 @@ struct Acknowledged {
     perhaps_done: BTreeSet<u64>,
 }
 
-const REQUESTS: u64 = 12;
+const REQUESTS: u64 = 14;
 
 /// Proposes until everything is done or the store fails.
 async fn run(node: &mut SingleNode, acknowledged: &mut Acknowledged) {
@@ -68,7 +38,7 @@ async fn run(node: &mut SingleNode, acknowledged: &mut Acknowledged) {
     }
     for _ in 0..REQUESTS / 3 {
         let Ok(Some(effect)) = tokio::time::timeout(WAIT, node.effects.recv()).await else { return };
-        let crate::Effect::Deliver(delivery) = effect else { continue };
+        let crate::Effect::Deliver(delivery) = effect else { return };
         let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
         let number = u128::from_be_bytes(id.0) as u64;
         acknowledged.perhaps_done.insert(number);
@@ -81,7 +51,7 @@ async fn run(node: &mut SingleNode, acknowledged: &mut Acknowledged) {
 }
 
 async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str) {
-    let node = start(disk, DiskWriter::Inline).await.unwrap_or_else(|error| panic!("{context}: {error}"));
+    let node = SingleNode::on(disk, DiskWriter::Inline).await.unwrap_or_else(|error| panic!("{context}: {error}"));
     // The log is applied as soon as the node leads again.
     assert_eq!(node.store.propose(enqueue(99, "f"), WAIT).await, Ok(Reply::Done), "{context}");
     for number in &acknowledged.stored {
@@ -105,7 +75,7 @@ async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str)
             RequestPhase::Running { .. }
         ));
     assert_eq!(held, running, "{context}");
-    assert_eq!(*node.store.failure().borrow(), None, "{context}");
+    assert_eq!(node.store.check_accepting(), Ok(()), "{context}");
 }
 
 #[tokio::test]
@@ -123,20 +93,20 @@ async fn nothing_acknowledged_is_lost_at_any_sync_of_a_thread() {
 
 /// Returns the number of distinct steps after which the power was cut.
 async fn lose_power_at_every_sync(writer: DiskWriter) -> usize {
-    // The creation of the database is not part of this test: it is atomic by a rename.
-    let new = SimulatedDisk::default();
-    crate::raft::tests::make(new.database());
-    let whole = new.after_power_failure(SurvivingWrites::Everything);
+    let whole = SimulatedDisk::default();
     let mut acknowledged = Acknowledged::default();
-    run(&mut start(&whole, writer.clone()).await.unwrap(), &mut acknowledged).await;
+    let mut node = SingleNode::on(&whole, writer.clone()).await.unwrap();
+    run(&mut node, &mut acknowledged).await;
+    let copied = node.store.state().unwrap().value(StateTable::Requests, &id(REQUESTS / 3 + 1).0).unwrap();
+    assert!(copied.is_some() && node.store.first_log() > 0, "entries of queued requests are purged on the way");
     assert_eq!(acknowledged.done.len() as u64, REQUESTS / 3, "the script runs to its end while there is power");
     let syncs = whole.syncs();
     let mut steps = BTreeSet::new();
     for sync in 1..=syncs {
-        let disk = new.after_power_failure(SurvivingWrites::Everything);
+        let disk = SimulatedDisk::default();
         disk.fail_at(sync);
         let mut acknowledged = Acknowledged::default();
-        if let Ok(mut node) = start(&disk, writer.clone()).await {
+        if let Ok(mut node) = SingleNode::on(&disk, writer.clone()).await {
             run(&mut node, &mut acknowledged).await;
         }
         steps.insert((acknowledged.stored.len(), acknowledged.done.len()));
@@ -164,14 +134,13 @@ async fn lose_power_at_every_sync(writer: DiskWriter) -> usize {
 async fn a_disk_that_fails_is_never_answered_with_success() {
     for writer in [DiskWriter::Thread, DiskWriter::Inline] {
         let disk = SimulatedDisk::default();
-        let node = start(&disk, writer).await.unwrap();
+        let node = SingleNode::on(&disk, writer).await.unwrap();
         assert_eq!(node.store.propose(enqueue(1, "f"), WAIT).await, Ok(Reply::Done));
         disk.fail_at(1);
         let refused = node.store.propose(enqueue(2, "f"), WAIT).await;
         assert!(refused.is_err(), "{refused:?}");
-        let mut failure = node.store.failure();
-        let failure = tokio::time::timeout(WAIT, failure.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
-        assert!(failure.unwrap().contains("the disk has no power"));
+        let message = until_problem(&node.store, ProblemKind::Failed).await;
+        assert!(message.contains("the disk has no power"), "{message}");
         assert!(node.store.propose(enqueue(3, "f"), Duration::from_secs(1)).await.is_err());
     }
 }

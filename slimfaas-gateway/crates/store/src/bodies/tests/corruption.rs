@@ -1,6 +1,7 @@
 //! Lost and corrupt files.
 
 use crate::bodies::Missing;
+use crate::status::ProblemKind;
 use crate::test_util::bodies::{BodiesCluster, content, id, until};
 
 fn flip_a_bit(cluster: &BodiesCluster, name: &str) {
@@ -45,6 +46,32 @@ async fn a_node_with_an_empty_dir_fetches_all_bodies() {
     for (number, id) in (1..).zip(&ids) {
         assert!(std::fs::read(cluster.path("c", *id)).unwrap() == content(number));
     }
+}
+
+#[tokio::test]
+async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
+    let mut cluster = BodiesCluster::of(&["a", "b", "c"]).await;
+    for number in [1, 2] {
+        cluster.enqueue("a", id(number), b"body").await;
+    }
+    for name in ["a", "b", "c"] {
+        cluster.until_files(name, &[id(1).to_string(), id(2).to_string()]).await;
+    }
+    cluster.kill("b").await;
+    cluster.kill("c").await;
+    // Only b keeps the first body, and no node the second.
+    for (name, number) in [("a", 1), ("c", 1), ("a", 2), ("b", 2), ("c", 2)] {
+        std::fs::remove_file(cluster.path(name, id(number))).unwrap();
+    }
+    cluster.start("c").await;
+    let store = cluster.nodes["c"].store.clone();
+    let is_catching_up = || store.status().has(ProblemKind::CatchingUp);
+    let has_compared = || cluster.bodies("c").state().missing == 2;
+    until("c stores while it catches up", || has_compared() && is_catching_up() && store.status().can_store()).await;
+    assert_eq!(store.check_accepting(), Ok(()));
+    cluster.start("b").await;
+    until("c has caught up", || !is_catching_up()).await;
+    assert!(cluster.files("c").contains(&id(1).to_string()));
 }
 
 #[tokio::test]

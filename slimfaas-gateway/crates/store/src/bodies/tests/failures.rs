@@ -1,6 +1,7 @@
 //! Unreachable nodes and full disks.
 
 use crate::bodies::fetch::Claim;
+use crate::bodies::wire::{WriteCall, WriteReply};
 use crate::bodies::{UPLOADS_MAX, UploadError};
 use crate::test_util::bodies::{BodiesCluster, content, id, until, upload};
 
@@ -39,15 +40,16 @@ async fn a_full_disk_rejects_only_uploads() {
         cluster.until_files(name, &[id(1).to_string()]).await;
     }
     cluster.kill("c").await;
-    cluster.start_with("c", u64::MAX).await;
+    cluster.start_with("c", u64::MAX, u64::MAX).await;
+    until("the volume is measured", || !cluster.nodes["c"].store.has_room(0)).await;
     cluster.until_voters(3).await;
     assert_eq!(upload(cluster.bodies("c"), id(2), &content(2)).await.err(), Some(UploadError::Full));
-    assert!(!cluster.bodies("c").has_room(0));
     // The other nodes still store, and this one can still read.
     cluster.enqueue("a", id(3), &content(3)).await;
     assert!(cluster.read("c", id(1), kept).await.unwrap() == content(1));
     cluster.kill("b").await;
-    cluster.start_with("b", u64::MAX).await;
+    cluster.start_with("b", u64::MAX, u64::MAX).await;
+    until("the volume is measured", || !cluster.nodes["b"].store.has_room(0)).await;
     cluster.until_voters(3).await;
     assert_eq!(upload(cluster.bodies("a"), id(4), &content(4)).await.err(), Some(UploadError::Full));
     cluster.until_files("a", &[id(1).to_string(), id(3).to_string()]).await;
@@ -79,4 +81,29 @@ async fn fetches_a_body_once_at_a_time() {
     assert!(Claim::on(shared, id(1)).is_none(), "the rejected claim has not released the first one");
     drop(first);
     assert!(Claim::on(shared, id(1)).is_some());
+}
+
+#[tokio::test]
+async fn the_quota_of_a_peer_rejects_uploads_but_not_fetches() {
+    let mut cluster = BodiesCluster::of(&["a"]).await;
+    let file = cluster.enqueue("a", id(1), &content(1)).await;
+    cluster.start_with("b", 0, 1 << 20).await;
+    cluster.until_voters(2).await;
+    for (name, number) in [("a", 2), ("b", 3)] {
+        assert_eq!(upload(cluster.bodies(name), id(number), &content(2)).await.err(), Some(UploadError::OverQuota));
+    }
+    assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
+    for name in ["a", "b"] {
+        cluster.until_files(name, &[id(1).to_string()]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_part_that_arrives_after_its_release_leaves_no_file() {
+    let cluster = BodiesCluster::of(&["a"]).await;
+    cluster.bodies("a").0.release(id(1)).await;
+    let late = WriteCall::Part { id: id(1), offset: 0, expected: 1, data: vec![0].into() };
+    let reply = cluster.bodies("a").writes().serve("b".into(), late.encode()).await.unwrap();
+    assert_eq!(WriteReply::decode(reply), Ok(WriteReply::Unknown));
+    assert_eq!(cluster.files("a"), [""; 0]);
 }

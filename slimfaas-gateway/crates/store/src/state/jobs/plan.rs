@@ -126,6 +126,14 @@ pub struct JobsView {
     pub schedules: BTreeMap<ScheduleId, JobSchedule>,
 }
 
+impl JobsView {
+    /// Returns whether there is a run that has not ended, or a schedule that a client has requested.
+    pub fn has_work(&self) -> bool {
+        self.runs.values().any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }))
+            || self.schedules.values().any(|schedule| !schedule.spec.is_empty())
+    }
+}
+
 impl JobRegistry {
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let JobsView { runs, schedules } = view(tables)?;

@@ -99,6 +99,8 @@ tagged! {
             /// Maximum number of requests to change.
             max: u32,
         } = 19,
+        /// Raises the cluster version; see [`crate::state::version`].
+        Version(u32) = 20,
     }
 }
 

@@ -26,7 +26,7 @@ use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, 
 pub(crate) const DUE_MAX: u32 = 1000;
 
 /// Approximate size of a queued request's rows, without its head and body.
-pub(crate) const REQUEST_OVERHEAD_BYTES: u64 = 256;
+pub const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 const META_KEY: &[u8] = b"queue";
 
@@ -90,6 +90,10 @@ impl Queue {
         self.meta.clock_ms = self.meta.clock_ms.max(now_ms);
     }
 
+    pub(crate) fn limits(&self) -> QueueQuota {
+        self.meta.limits
+    }
+
     pub(crate) fn clock_ms(&self) -> u64 {
         self.meta.clock_ms
     }
@@ -131,7 +135,7 @@ impl Queue {
             }
             Command::Clock { now_ms, .. } => self.skip_time(txn, now_ms),
             // `ReplicatedState` applies these elsewhere.
-            Command::Job(_) | Command::Document(_) => Ok(Reply::Stale),
+            Command::Job(_) | Command::Document(_) | Command::Version(_) => Ok(Reply::Stale),
         }
     }
 
@@ -302,6 +306,32 @@ impl Queue {
         Ok(Reply::Done)
     }
 
+    /// Continues a restored queue at `now_ms`, without its former peers. The outcome of unfinished attempts is lost, so
+    /// they are repeated without using up a retry. The age of the backup does not count against dead letters.
+    pub(crate) fn resume(&mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
+        let passed = now_ms.saturating_sub(self.meta.clock_ms);
+        self.advance(now_ms);
+        self.changed_peers.extend(std::mem::take(&mut self.peers).into_keys());
+        let timers = tables.scan(StateTable::Timers, &[]);
+        let ids = timers.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Timers, &key, &value)));
+        let ids = ids.collect::<Result<Vec<_>>>()?;
+        let txn = &mut Txn { tables, effects: &mut Vec::new() };
+        for id in ids {
+            let Some(mut queued) = queued_request(txn.tables, id)? else { continue };
+            let (phase, timer_ms) = match queued.phase {
+                RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
+                    queued.tries -= 1;
+                    (RequestPhase::Ready, None)
+                }
+                RequestPhase::Dead { .. } => (queued.phase, queued.timer_ms.map(|due| due.saturating_add(passed))),
+                RequestPhase::Ready | RequestPhase::Waiting => continue,
+            };
+            self.leave(txn, &mut queued)?;
+            self.enter(txn, id, &mut queued, phase, timer_ms)?;
+        }
+        Ok(())
+    }
+
     /// Changes a function. If it does not exist, it is created if `creates`.
     fn set_function(
         &mut self,
@@ -375,6 +405,15 @@ pub(crate) fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option
     let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
     let id = index::id_in(StateTable::Bodies, &key, &key)?;
     Ok(Some((id, decode(StateTable::Bodies, &key, value)?)))
+}
+
+/// All requests whose body is a file.
+pub(crate) fn bodies(tables: &impl TableReader) -> Result<BTreeMap<RequestId, BodyFile>> {
+    let rows = tables.scan(StateTable::Bodies, &[]).map(|row| -> Result<_> {
+        let (key, value) = row?;
+        Ok((index::id_in(StateTable::Bodies, &key, &key)?, decode::<BodyFile>(StateTable::Bodies, &key, value)?))
+    });
+    rows.collect()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Reader, Result, Writer, fixed, record, tagged};
+use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::request::BodyFile;
 
 /// Number of most recent attempts kept in a request's history. The default policy makes four.
@@ -41,9 +42,9 @@ tagged! {
     /// Outcome of an attempt.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum AttemptEnd {
-        /// The function responded.
+        /// The function sent a complete response.
         Status(u16) = 0,
-        /// No response within the policy's timeout.
+        /// No complete response within the policy's timeout.
         TimedOut = 1,
         /// The request could not be sent, or the connection broke.
         Failed(String as error_text) = 2,
@@ -58,6 +59,30 @@ tagged! {
         CallbackFailed = 6,
         /// The callback reported success.
         CalledBack = 7,
+        /// The function sent a complete response with `Retry-After`.
+        RetryAfter {
+            /// HTTP status code.
+            status: u16,
+            /// Minimum delay before a retry, in milliseconds.
+            delay_ms: u64,
+        } = 8,
+        /// The function responded with a redirect that was not followed.
+        Redirected {
+            /// HTTP status code.
+            status: u16,
+            /// The reason, with the `Location`.
+            error: String as error_text,
+        } = 9,
+    }
+}
+
+impl From<CompleteResponse> for AttemptEnd {
+    fn from(CompleteResponse { status, retry_after, redirect_error }: CompleteResponse) -> Self {
+        match (redirect_error, u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX)) {
+            (Some(error), _) => Self::Redirected { status, error: shortened(&error).to_owned() },
+            (None, 0) => Self::Status(status),
+            (None, delay_ms) => Self::RetryAfter { status, delay_ms },
+        }
     }
 }
 

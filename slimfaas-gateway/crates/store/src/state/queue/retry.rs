@@ -1,5 +1,7 @@
 //! Decides what follows the end of an attempt.
 
+use slimfaas_model::delivery::{self, ResponseClass};
+
 use crate::state::queue::request::{AttemptEnd, Policy};
 
 /// Delay before a request that a peer returned unsent is assigned again, so that a function that loses its replicas
@@ -27,11 +29,9 @@ pub(crate) enum NextAction {
 /// Decides the next action. `tries` and `losses` (attempts lost with their peer) include the attempt that ended.
 pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
     match end {
-        AttemptEnd::Status(202) => NextAction::AwaitCallback,
-        AttemptEnd::Status(status) if policy.retry_statuses.contains(status) => retry(policy, tries),
-        // A retry would get the same response.
-        AttemptEnd::Status(400..) => NextAction::Dead,
-        AttemptEnd::Status(_) | AttemptEnd::CalledBack => NextAction::Done,
+        AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => after_response(policy, tries, *status, 0),
+        AttemptEnd::RetryAfter { status, delay_ms } => after_response(policy, tries, *status, *delay_ms),
+        AttemptEnd::CalledBack => NextAction::Done,
         AttemptEnd::Returned => NextAction::Repeat(RETURNED_DELAY_MS),
         AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::Repeat(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses` lists.
@@ -39,7 +39,7 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
         | AttemptEnd::TimedOut
         | AttemptEnd::NoCallback
         | AttemptEnd::CallbackFailed
-        | AttemptEnd::Failed(_) => retry(policy, tries),
+        | AttemptEnd::Failed(_) => retry(policy, tries, 0),
     }
 }
 
@@ -48,8 +48,19 @@ pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
     delay(policy, try_number).is_none()
 }
 
-fn retry(policy: &Policy, tries: u32) -> NextAction {
-    delay(policy, tries).map_or(NextAction::Dead, NextAction::Retry)
+fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {
+    if status == 202 {
+        return NextAction::AwaitCallback;
+    }
+    match delivery::classify(status, &policy.retry_statuses) {
+        ResponseClass::Success => NextAction::Done,
+        ResponseClass::TransientFailure => retry(policy, tries, retry_after_ms),
+        ResponseClass::PermanentFailure => NextAction::Dead,
+    }
+}
+
+fn retry(policy: &Policy, tries: u32, retry_after_ms: u64) -> NextAction {
+    delay(policy, tries).map_or(NextAction::Dead, |delay_ms| NextAction::Retry(delay_ms.max(retry_after_ms)))
 }
 
 fn delay(policy: &Policy, tries: u32) -> Option<u64> {
@@ -70,7 +81,8 @@ mod tests {
     #[test]
     fn decides_by_end_and_tries() {
         check(1, AttemptEnd::Status(200), NextAction::Done);
-        check(1, AttemptEnd::Status(302), NextAction::Done);
+        check(1, AttemptEnd::Status(303), NextAction::Done);
+        check(1, AttemptEnd::Redirected { status: 302, error: String::new() }, NextAction::Dead);
         check(1, AttemptEnd::Status(202), NextAction::AwaitCallback);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
@@ -85,6 +97,17 @@ mod tests {
         check(3, AttemptEnd::CalledBack, NextAction::Done);
         check(3, AttemptEnd::Returned, NextAction::Repeat(RETURNED_DELAY_MS));
         check(3, AttemptEnd::PeerLost, NextAction::Repeat(0));
+    }
+
+    #[test]
+    fn retry_after_only_lengthens_the_delay_of_a_retry() {
+        let end = |status, delay_ms| AttemptEnd::RetryAfter { status, delay_ms };
+        check(1, end(500, 7000), NextAction::Retry(7000));
+        check(1, end(500, 5), NextAction::Retry(20));
+        check(3, end(500, 7000), NextAction::Dead);
+        check(1, end(400, 7000), NextAction::Dead);
+        check(1, end(200, 7000), NextAction::Done);
+        check(1, end(202, 7000), NextAction::AwaitCallback);
     }
 
     #[test]

@@ -61,8 +61,10 @@ impl Queue {
         end: AttemptEnd,
     ) -> Result<Reply> {
         let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
-        let is_reported_by_peer =
-            matches!(end, AttemptEnd::Status(_) | AttemptEnd::TimedOut | AttemptEnd::Failed(_) | AttemptEnd::Returned);
+        let is_reported_by_peer = !matches!(
+            end,
+            AttemptEnd::PeerLost | AttemptEnd::NoCallback | AttemptEnd::CallbackFailed | AttemptEnd::CalledBack
+        );
         if !is_reported_by_peer || queued.attempts != attempt || !matches!(queued.phase, RequestPhase::Running { .. }) {
             return Ok(Reply::Stale);
         }

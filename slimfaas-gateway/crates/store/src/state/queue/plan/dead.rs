@@ -21,13 +21,13 @@ impl Queue {
         let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
         self.enter(txn, id, queued, phase, expiry)?;
         self.function_mut(queued.function)?.totals.died += 1;
-        while self.has_too_many_dead(queued.function) {
-            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, queued.function)? else {
+        while let Some(function) = self.with_too_many_dead(queued.function) {
+            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)? else {
                 break;
             };
             cov_mark::hit!(oldest_dead_letter_makes_room);
             self.remove(txn, oldest, dead)?;
-            self.function_mut(queued.function)?.totals.dead_dropped += 1;
+            self.function_mut(function)?.totals.dead_dropped += 1;
         }
         Ok(())
     }
@@ -43,11 +43,23 @@ impl Queue {
         self.dead_letter(txn, id, &mut queued)
     }
 
-    fn has_too_many_dead(&self, function: u64) -> bool {
+    /// Returns the function that must drop a dead letter after `function` got one. The dead letters of all functions
+    /// may fill half of the queue, so that they never block it.
+    fn with_too_many_dead(&self, function: u64) -> Option<u64> {
         let limits = &self.meta.limits;
         // A single dead letter above the limit of bytes is kept until there is another one.
         let exceeds = |dead: u64, bytes: u64| dead > limits.dead_letters || dead > 1 && bytes > limits.dead_bytes;
-        self.functions.get(&function).is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes))
+        if self.functions.get(&function).is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes)) {
+            return Some(function);
+        }
+        // Saves the scan of all functions.
+        if self.meta.bytes <= limits.total_bytes / 2 {
+            return None;
+        }
+        let dead: u64 = self.functions().map(|queue| queue.dead).sum();
+        let bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
+        let (largest, _) = self.functions.iter().max_by_key(|(_, queue)| queue.dead_bytes)?;
+        (dead > 1 && bytes > limits.total_bytes / 2).then_some(*largest)
     }
 
     pub(super) fn replay(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {

@@ -244,6 +244,21 @@ fn deletes_dead_letters_over_their_limits() {
 }
 
 #[test]
+fn dead_letters_of_all_functions_leave_half_of_the_queue_free() {
+    let mut machine = Machine::default();
+    let total_bytes = 6 * (100 + REQUEST_OVERHEAD_BYTES);
+    machine.apply(0, Command::Limits(QueueQuota { total_bytes, ..QueueQuota::default() }));
+    machine.apply(0, up(1));
+    for (number, name) in (1..).zip(["a", "b", "b", "c"]) {
+        machine.apply(0, budget(name, 1));
+        machine.apply(0, enqueue(number, name));
+        machine.apply(0, complete(number, 1, 400));
+    }
+    assert_eq!(["a", "b", "c"].map(|name| machine.of(name).dead), [1, 1, 1]);
+    assert_eq!(machine.of("b").totals.dead_dropped, 1);
+}
+
+#[test]
 fn bodies_are_released_with_their_request() {
     let mut machine = Machine::default();
     let file = BodyFile { digest: [1; 32], bytes: 1 << 20 };

@@ -40,6 +40,8 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         Just(AttemptEnd::Status(202)),
         Just(AttemptEnd::Status(500)),
         Just(AttemptEnd::Status(404)),
+        (0..600_u64).prop_map(|delay_ms| AttemptEnd::RetryAfter { status: 500, delay_ms }),
+        Just(AttemptEnd::Redirected { status: 302, error: "/login".to_owned() }),
         Just(AttemptEnd::TimedOut),
         Just(AttemptEnd::Failed("refused".to_owned())),
         Just(AttemptEnd::Returned),
@@ -240,7 +242,7 @@ impl Model {
             Command::Purge { function, max } => return self.each(function, *max, false, Self::remove),
             Command::Expire { function, max } => return self.each(function, *max, false, Self::dead_letter),
             Command::Limits(limits) => self.limits = *limits,
-            Command::Job(_) | Command::Document(_) => return Reply::Stale,
+            Command::Job(_) | Command::Document(_) | Command::Version(_) => return Reply::Stale,
             Command::Clock { now_ms, .. } => {
                 let passed = now_ms - self.now_ms;
                 if passed == 0 {
@@ -408,6 +410,7 @@ impl Model {
         let uncounted = *end == AttemptEnd::Returned || *end == AttemptEnd::PeerLost && item.losses <= LOSSES_FREE;
         let is_done = matches!(end, AttemptEnd::Status(200) | AttemptEnd::CalledBack);
         let delay = item.policy.retry_delays_ms.get(item.tries as usize - 1).copied();
+        let is_final = matches!(end, AttemptEnd::Status(404) | AttemptEnd::Redirected { .. });
         if is_done {
             self.items.remove(at);
         } else if *end == AttemptEnd::Status(202) {
@@ -417,8 +420,9 @@ impl Model {
             item.tries -= 1;
             let delay = if *end == AttemptEnd::Returned { RETURNED_DELAY_MS } else { 0 };
             Self::later(item, self.now_ms, delay);
-        } else if let Some(delay) = delay.filter(|_| *end != AttemptEnd::Status(404)) {
-            Self::later(item, self.now_ms, delay);
+        } else if let Some(delay) = delay.filter(|_| !is_final) {
+            let asked = if let AttemptEnd::RetryAfter { delay_ms, .. } = end { *delay_ms } else { 0 };
+            Self::later(item, self.now_ms, delay.max(asked));
         } else {
             self.dead_letter(at);
         }

@@ -1,0 +1,223 @@
+//! Decides whether a cluster is healthy, and whether a restore, a recovery or a reset is safe.
+//!
+//! Pure.
+
+use std::collections::BTreeSet;
+
+use crate::status::{MemberStatus, ProblemKind, UNSET};
+
+/// The status of all members, as one of them sees it.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterStatus {
+    /// The member that was asked.
+    pub me: MemberStatus,
+    /// The peers that answered, whatever their cluster.
+    pub peers: Vec<MemberStatus>,
+    /// Names of the voters and listed peers that did not answer.
+    pub silent: BTreeSet<String>,
+}
+
+impl ClusterStatus {
+    /// Returns all members that answered.
+    pub fn members(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.peers.iter().chain([&self.me])
+    }
+
+    /// Returns whether all members answer, vote in the same cluster, have a leader and have no problem.
+    pub fn is_healthy(&self) -> bool {
+        let is_healthy = |member: &MemberStatus| {
+            member.cluster == self.me.cluster && member.votes && member.leader.is_some() && member.problems.is_empty()
+        };
+        self.silent.is_empty() && self.members().all(is_healthy)
+    }
+
+    /// Returns the ids of the members' present and former clusters.
+    pub(super) fn clusters(&self) -> impl Iterator<Item = u64> {
+        let clusters = self.members().flat_map(|member| member.replaces.iter().copied().chain([member.cluster]));
+        clusters.filter(|cluster| *cluster != UNSET)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum StoreContent {
+    #[default]
+    Empty,
+    /// Queued requests, dead letters, job runs or requested schedules.
+    Work,
+    /// The files cannot be read, for this reason.
+    Unreadable(String),
+}
+
+/// The facts on which the checks decide.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StoreSurvey {
+    pub(super) status: ClusterStatus,
+    /// The voters in this member's state.
+    pub(super) voters: BTreeSet<u64>,
+    /// True if a leader has just confirmed to this member that it has a majority.
+    pub(super) has_leader: bool,
+    pub(super) content: StoreContent,
+}
+
+impl StoreSurvey {
+    /// Returns the peers whose log has the same history as this member's.
+    fn replicas(&self) -> impl Iterator<Item = &MemberStatus> {
+        let ClusterStatus { me, peers, .. } = &self.status;
+        peers.iter().filter(move |peer| peer.cluster == me.cluster && !me.has(ProblemKind::LogConflict))
+    }
+
+    /// Returns whether the other voters that meet a condition are a majority.
+    pub(super) fn has_other_majority(&self, counts: fn(&MemberStatus) -> bool) -> bool {
+        2 * self.replicas().filter(|peer| counts(peer) && self.voters.contains(&peer.node)).count() > self.voters.len()
+    }
+}
+
+/// Fails with the reason why an operation needs `--force`.
+pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), String>;
+
+pub(super) fn restore(survey: &StoreSurvey) -> Result<(), String> {
+    match &survey.content {
+        StoreContent::Empty => Ok(()),
+        StoreContent::Work => Err("this gateway's store holds requests or jobs that would be lost. Wait until they \
+                                   are done, or take a backup and add --force"
+            .to_owned()),
+        StoreContent::Unreadable(reason) => {
+            Err(format!("this gateway's store may hold requests, but cannot be read ({reason}). --force discards it"))
+        }
+    }
+}
+
+pub(super) fn recover(survey: &StoreSurvey) -> Result<(), String> {
+    let me = &survey.status.me;
+    let position = |member: &MemberStatus| (member.last_term, member.last_log);
+    let longest = survey.replicas().max_by_key(|peer| position(peer)).filter(|peer| position(peer) > position(me));
+    // Voters that have restarted without a leader are all catching up, and none is better than another.
+    let completeness = |member: &MemberStatus| (member.votes, member.is_full_copy());
+    let fuller = survey.replicas().find(|peer| completeness(peer) > completeness(me));
+    let successor = survey.status.peers.iter().find(|peer| peer.replaces.contains(&me.cluster));
+    let reason: &str = if let StoreContent::Unreadable(reason) = &survey.content {
+        return Err(format!("this gateway's store cannot be read: {reason}"));
+    } else if !me.has_log {
+        "this gateway has no log, so the store would be empty. Recover on a gateway that has one, or restore a backup"
+    } else if let Some(MemberStatus { name, .. }) = successor {
+        &format!("{name} has already restored or recovered the store")
+    } else if survey.has_leader || survey.has_other_majority(MemberStatus::can_store) {
+        "the store has a working leader, and needs no recovery"
+    } else if let Some(MemberStatus { name, .. }) = longest {
+        &format!("{name} has a longer log: recover on that gateway")
+    } else if let Some(MemberStatus { name, .. }) = fuller {
+        &format!("this gateway has not caught up, and may lack bodies: recover on {name}, unless its log is shorter")
+    } else {
+        return Ok(());
+    };
+    Err(format!("{reason}. See `slimfaas store status`; --force recovers here anyway"))
+}
+
+pub(super) fn reset(survey: &StoreSurvey) -> Result<(), String> {
+    if survey.has_other_majority(|peer| peer.can_store() && peer.is_full_copy()) {
+        return Ok(());
+    }
+    let me = &survey.status.me;
+    // With these problems, the member is meant to leave its cluster, or takes no part in it.
+    let is_leaving = [ProblemKind::SplitBrain, ProblemKind::Replaced, ProblemKind::LogConflict].map(|is| me.has(is));
+    if me.votes && survey.voters.len() > 1 && !is_leaving.contains(&true) {
+        return Err("the other voters are not a working majority that has caught up, so the store would lose its \
+                    quorum or requests. Wait until `slimfaas store status` shows them healthy, or add --force"
+            .to_owned());
+    }
+    restore(survey)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::StoreProblem;
+
+    /// Returns the survey of `a` in a healthy cluster of three that holds work.
+    fn healthy() -> StoreSurvey {
+        let [me, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(name, node)| MemberStatus {
+            name: name.to_owned(),
+            node,
+            cluster: 7,
+            has_log: true,
+            leader: Some("b".to_owned()),
+            votes: true,
+            ..MemberStatus::default()
+        });
+        let status = ClusterStatus { me, peers: vec![b, c], silent: BTreeSet::new() };
+        StoreSurvey { status, voters: [1, 2, 3].into(), has_leader: true, content: StoreContent::Work }
+    }
+
+    fn without_quorum() -> StoreSurvey {
+        let mut survey = StoreSurvey { has_leader: false, ..healthy() };
+        survey.status.peers.iter_mut().for_each(|peer| peer.leader = None);
+        survey
+    }
+
+    fn with_problem(kind: ProblemKind, mut survey: StoreSurvey) -> StoreSurvey {
+        survey.status.me.problems.push(StoreProblem::new(kind, ""));
+        survey
+    }
+
+    #[track_caller]
+    fn check(operation: SafetyCheck, survey: &StoreSurvey, expected: &str) {
+        let outcome = operation(survey).err().unwrap_or_else(|| "allowed".to_owned());
+        assert!(outcome.contains(expected), "{outcome}");
+    }
+
+    #[test]
+    fn recovers_only_the_best_survivor_of_a_cluster_without_a_leader() {
+        check(recover, &healthy(), "working leader");
+        let mut cut_off = StoreSurvey { has_leader: false, ..healthy() };
+        check(recover, &cut_off, "working leader");
+        cut_off.status.peers[0].last_term = 9;
+        check(recover, &with_problem(ProblemKind::LogConflict, cut_off), "allowed");
+        let mut survey = without_quorum();
+        check(recover, &survey, "allowed");
+        (survey.status.me.last_log, survey.status.peers[1].last_term) = (99, 1);
+        check(recover, &survey, "c has a longer log");
+        survey.status.peers[1].cluster = 8;
+        check(recover, &survey, "allowed");
+        survey.status.peers[1].replaces = vec![7];
+        check(recover, &survey, "c has already");
+        check(recover, &StoreSurvey::default(), "has no log");
+    }
+
+    #[test]
+    fn a_member_that_has_not_caught_up_is_no_copy() {
+        let peers_behind = |mut survey: StoreSurvey| {
+            for peer in &mut survey.status.peers {
+                peer.problems.push(StoreProblem::new(ProblemKind::CatchingUp, ""));
+            }
+            survey
+        };
+        check(reset, &peers_behind(healthy()), "has caught up");
+        let behind = with_problem(ProblemKind::CatchingUp, without_quorum());
+        check(recover, &behind, "recover on b");
+        let mut all_behind = peers_behind(behind);
+        check(recover, &all_behind, "allowed");
+        all_behind.status.me.votes = false;
+        check(recover, &all_behind, "recover on b");
+    }
+
+    #[test]
+    fn a_reset_loses_neither_work_nor_the_quorum() {
+        check(reset, &healthy(), "allowed");
+        check(reset, &with_problem(ProblemKind::LogConflict, healthy()), "would be lost");
+        let mut degraded = StoreSurvey { content: StoreContent::Empty, ..healthy() };
+        degraded.status.peers[1].node = 9;
+        check(reset, &degraded, "lose its quorum");
+        check(reset, &with_problem(ProblemKind::SplitBrain, degraded), "allowed");
+        check(reset, &with_problem(ProblemKind::Replaced, without_quorum()), "would be lost");
+        let content = StoreContent::Unreadable("corrupt".to_owned());
+        check(reset, &StoreSurvey { content, ..StoreSurvey::default() }, "cannot be read");
+    }
+
+    #[test]
+    fn a_cluster_is_healthy_only_if_every_member_is() {
+        assert!(healthy().status.is_healthy());
+        assert!(!without_quorum().status.is_healthy());
+        assert!(!with_problem(ProblemKind::Diverged, healthy()).status.is_healthy());
+        assert!(!ClusterStatus { silent: ["d".to_owned()].into(), ..healthy().status }.is_healthy());
+    }
+}

@@ -1,0 +1,242 @@
+//! The files in the store's directory: creates and opens them, and handles corrupt, missing and outdated ones. All
+//! functions block.
+//!
+//! A node with peers sets corrupt files aside and joins the cluster again as a new node: it no longer knows its votes
+//! and acknowledged entries. A node without peers opens no store until an administrator has restored or reset it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rand::RngCore;
+use slimfaas_model::codec::Reader;
+
+use super::database::{self, Database, StoreBackend};
+use super::log_database::{LogDatabase, NodeIdentity};
+use super::state_database::{StateGeneration, StateImage};
+use super::types::Entropy;
+use crate::budget::StoreBudget;
+use crate::private;
+use crate::state::entry::has_client_request;
+use crate::state::jobs::plan as jobs_plan;
+use crate::state::tables::{Result, StateTable, TableError, TableReader};
+use crate::status::{ProblemKind, StoreProblem};
+
+/// Version of the format in `docs/storage-format.md`.
+const FORMAT_VERSION: u8 = 3;
+
+const FORMAT: &str = "format";
+
+/// Property with a random number that both files share.
+const PAIR: &str = "pair";
+
+pub(super) const STATE_FILE: &str = "store.redb";
+pub(super) const LOG_FILE: &str = "log.redb";
+
+/// The log of format 2. Its presence identifies that format without opening, and so changing, a database.
+const FORMAT_2_LOG_FILE: &str = "store.log";
+
+/// The directory in which a restore builds its files, and its name once they must replace the present ones.
+pub(super) const STAGING_DIR: &str = "restore.new";
+const RESTORED_DIR: &str = "restore.ready";
+
+/// Corrupt files and the names under which they are kept. The state is last: if the renaming is interrupted, the
+/// missing log is detected at the next start.
+const ASIDE: [(&str, &str); 2] = [(LOG_FILE, "log.redb.corrupt"), (STATE_FILE, "store.redb.corrupt")];
+
+/// Problems that a restart must not forget, and the files that hold their messages.
+const MARKS: [(ProblemKind, &str); 2] =
+    [(ProblemKind::Corrupt, "store.corrupt"), (ProblemKind::LogConflict, "store.conflict")];
+
+pub(super) const CORRUPTION_ADVICE: &str = "Restore a backup with `slimfaas store restore --force FILE`, or start with \
+                                            an empty store with `slimfaas store reset --force`";
+
+/// The two opened and verified databases.
+pub(super) struct StoreFiles {
+    pub(super) state: Database,
+    pub(super) log: Arc<LogDatabase>,
+}
+
+impl StoreFiles {
+    /// Opens the files in a directory, or creates them for a new node of this name.
+    pub(super) fn open(dir: &Path, name: &str, budget: &StoreBudget) -> Result<Self> {
+        if dir.join(FORMAT_2_LOG_FILE).try_exists()? {
+            return Err(TableError::OldFormat(dir.display().to_string()));
+        }
+        let (state_file, log_file) = (dir.join(STATE_FILE), dir.join(LOG_FILE));
+        let missing = |file: &Path| TableError::CorruptFile(format!("{} is missing", file.display()));
+        let open = |file: &Path, cache_bytes| {
+            Database::open(file, cache_bytes).map_err(|error| match error {
+                TableError::CorruptFile(why) => {
+                    TableError::CorruptFile(format!("{} is corrupt: {why}", file.display()))
+                }
+                error => error,
+            })
+        };
+        let has_log = log_file.try_exists()?;
+        if has_log && !state_file.try_exists()? {
+            return Err(missing(&state_file));
+        }
+        let state = open(&state_file, budget.state_cache)?;
+        if is_initialized(&state)? && !has_log {
+            return Err(missing(&log_file));
+        }
+        Self::of(state, open(&log_file, budget.log_cache)?, name)
+    }
+
+    pub(super) fn open_backend(backend: &StoreBackend, name: &str, budget: &StoreBudget) -> Result<Self> {
+        let state = Database::open_with(&*backend.state, budget.state_cache)?;
+        Self::of(state, Database::open_with(&*backend.log, budget.log_cache)?, name)
+    }
+
+    fn of(state: Database, log: Database, name: &str) -> Result<Self> {
+        let files = Self { state, log: Arc::new(LogDatabase::new(log)) };
+        if !is_initialized(&files.state)? && files.log.is_unused()? {
+            files.initialize(name)?;
+        }
+        let pair = |file: &Database| database::property(&file.read()?, PAIR, Reader::fixed);
+        if pair(&files.state)? != pair(&files.log.database)? {
+            return Err(TableError::CorruptFile(format!("{STATE_FILE} and {LOG_FILE} belong to different stores")));
+        }
+        Ok(files)
+    }
+
+    /// Writes the state last, so that an interrupted initialization is repeated.
+    fn initialize(&self, name: &str) -> Result<()> {
+        let pair = Entropy.next_u64().to_be_bytes();
+        let log = self.log.begin()?;
+        database::put_property(&log.transaction, PAIR, &pair)?;
+        log.save_identity(&NodeIdentity::new(name))?;
+        log.append(&[], None)?;
+        log.commit()?;
+        let state = self.state.write()?;
+        database::put_property(&state, PAIR, &pair)?;
+        database::put_property(&state, FORMAT, &[FORMAT_VERSION])?;
+        StateGeneration::new(0, Arc::clone(&self.log)).make_current(&state)?;
+        Ok(state.commit()?)
+    }
+
+    pub(super) fn image(&self) -> Result<StateImage> {
+        StateImage::now(&self.state, &self.log)
+    }
+
+    /// Returns whether there are queued requests, dead letters, job runs or requested schedules.
+    pub(super) fn has_work(&self) -> Result<bool> {
+        let image = self.image()?;
+        // Entries that this node has not applied may have been acknowledged by another one.
+        for entry in self.log.contents_after(image.progress()?.applied)? {
+            if has_client_request(entry?.1) {
+                return Ok(true);
+            }
+        }
+        Ok(image.first(StateTable::QueuedRequests, &[])?.is_some() || jobs_plan::view(&image)?.has_work())
+    }
+
+    pub(super) fn close(&self) {
+        self.log.database.close();
+        self.state.close();
+    }
+}
+
+/// Returns false for a database without tables. Fails for one of another format.
+fn is_initialized(state: &Database) -> Result<bool> {
+    let transaction = state.read()?;
+    match database::property(&transaction, FORMAT, Reader::byte)? {
+        Some(FORMAT_VERSION) => Ok(true),
+        None if transaction.list_tables()?.next().is_none() => Ok(false),
+        _ => Err(TableError::OtherVersion { location: STATE_FILE.to_owned(), problem: "has an unknown format" }),
+    }
+}
+
+/// Records a problem for the next start, if it is one that opening the files would not reveal.
+pub(super) fn mark(dir: &Path, problem: &StoreProblem) -> io::Result<()> {
+    let mark = MARKS.iter().find(|(kind, _)| *kind == problem.kind);
+    mark.map_or(Ok(()), |(_, file)| std::fs::write(dir.join(file), &problem.message))
+}
+
+/// Returns the recorded problem of the present files.
+pub(super) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
+    if existing(dir, [STATE_FILE, LOG_FILE])?.is_empty() {
+        unmark(dir)?;
+    }
+    for (kind, file) in MARKS {
+        if let Some(message) = private::if_exists(std::fs::read_to_string(dir.join(file)))? {
+            return Ok(Some(StoreProblem { kind, message }));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn unmark(dir: &Path) -> io::Result<()> {
+    remove(dir, MARKS.map(|(_, file)| file))
+}
+
+pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
+    for (file, aside) in ASIDE {
+        private::if_exists(std::fs::rename(dir.join(file), dir.join(aside)))?;
+    }
+    unmark(dir)
+}
+
+/// Lists the corrupt files that were set aside. While there are any, the node does not bootstrap a cluster, which
+/// would replace their content by an empty store.
+pub(super) fn aside_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    existing(dir, ASIDE.map(|(_, aside)| aside))
+}
+
+pub(super) fn delete_aside(dir: &Path) -> io::Result<()> {
+    for file in aside_in(dir)? {
+        std::fs::remove_file(&file)?;
+        tracing::info!(file = %file.display(), "deleted a corrupt file that was set aside");
+    }
+    Ok(())
+}
+
+/// Deletes the closed store, so that the node starts as a new one. Body files are left to their sweep.
+pub(super) fn reset(dir: &Path) -> io::Result<()> {
+    remove(dir, [LOG_FILE, STATE_FILE, FORMAT_2_LOG_FILE])?;
+    delete_aside(dir)?;
+    unmark(dir)?;
+    private::sync_dir(dir)
+}
+
+/// Replaces the closed store by the staged one. After the first rename, a crash only delays that until the next start.
+pub(super) fn commit_restore(dir: &Path) -> io::Result<()> {
+    std::fs::rename(dir.join(STAGING_DIR), dir.join(RESTORED_DIR))?;
+    finish_restore(dir)
+}
+
+/// Completes a committed restore, if there is one. It must precede every use of the closed files.
+pub(super) fn finish_restore(dir: &Path) -> io::Result<()> {
+    let restored = dir.join(RESTORED_DIR);
+    if !restored.try_exists()? {
+        return Ok(());
+    }
+    private::sync_dir(dir)?;
+    for file in [LOG_FILE, STATE_FILE] {
+        private::if_exists(std::fs::rename(restored.join(file), dir.join(file)))?;
+    }
+    remove(dir, [FORMAT_2_LOG_FILE])?;
+    unmark(dir)?;
+    private::sync_dir(dir)?;
+    std::fs::remove_dir_all(restored)?;
+    private::sync_dir(dir)
+}
+
+fn remove<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<()> {
+    existing(dir, names)?.iter().try_for_each(std::fs::remove_file)
+}
+
+fn existing<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for path in names.map(|name| dir.join(name)) {
+        if path.try_exists()? {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+pub(super) fn listed(files: &[PathBuf]) -> String {
+    files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" and ")
+}

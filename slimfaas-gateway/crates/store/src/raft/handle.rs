@@ -1,0 +1,99 @@
+//! The part of the store that outlives its open files, and that all handles share.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+
+use super::node::StoreNode;
+use super::shared::StoreShared;
+use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
+use crate::volume::Volume;
+use crate::{Storage, StoreError, StoreOptions};
+
+/// Blocking work that needs the files to be closed.
+pub(super) type FileTask = Box<dyn FnOnce() + Send>;
+
+pub(crate) struct StoreInner {
+    pub(super) options: StoreOptions,
+    pub(super) shared: Arc<StoreShared>,
+    pub(super) node: watch::Sender<NodeState>,
+    pub(super) tasks: mpsc::Sender<FileTask>,
+    /// Permits for blocking threads, which a hanging disk does not give back.
+    pub(super) readers: Arc<Semaphore>,
+}
+
+pub(super) enum NodeState {
+    Opening,
+    Open(Arc<StoreNode>),
+    Closed(StoreProblem),
+    /// The process is ending.
+    Stopped,
+}
+
+impl StoreInner {
+    pub(super) fn node(&self) -> Result<Arc<StoreNode>, StoreError> {
+        match &*self.node.borrow() {
+            NodeState::Open(node) => Ok(Arc::clone(node)),
+            NodeState::Opening => Err(StoreError::Unavailable(ProblemKind::Opening)),
+            NodeState::Closed(problem) => Err(StoreError::Unavailable(problem.kind)),
+            NodeState::Stopped => Err(StoreError::Stopped),
+        }
+    }
+
+    pub(super) fn volume(&self) -> Option<&Volume> {
+        match &self.options.storage {
+            Storage::Volume(volume) => Some(volume),
+            Storage::Backend(_) => None,
+        }
+    }
+
+    /// Closes the files, does blocking work in their directory, and opens them again.
+    pub(super) async fn with_closed_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Volume) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let volume = self.volume().ok_or(io::ErrorKind::Unsupported)?.clone();
+        let (done, result) = oneshot::channel();
+        let _stopped = self.tasks.send(Box::new(move || drop(done.send(work(&volume))))).await.is_err();
+        result.await.map_err(|_dropped| io::Error::other(StoreError::Stopped))
+    }
+
+    /// Returns this member's report. It waits for neither Raft nor the disk.
+    pub(super) fn status(&self) -> MemberStatus {
+        let Self { options, shared, .. } = self;
+        let closed = MemberStatus {
+            name: options.name.to_string(),
+            has_log: true,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            version_max: options.version_max,
+            free_bytes: shared.free_bytes(),
+            quota: options.quota,
+            problems: shared.problems.borrow().clone(),
+            loses_volume: shared.loses_volume.load(Ordering::Relaxed),
+            ..MemberStatus::default()
+        };
+        let Ok(node) = self.node() else { return closed };
+        let (links, role, last) = (&node.context.links, shared.role.borrow().clone(), *shared.durable.borrow());
+        let (requests, request_bytes) = shared.totals();
+        let applied = shared.applied.lock();
+        let (index, digest) = applied.digests.back().copied().unwrap_or_default();
+        MemberStatus {
+            node: links.node,
+            cluster: links.cluster(),
+            replaces: node.replaces.clone(),
+            has_log: links.cluster() != UNSET || links.is_bootstrapping.load(Ordering::Acquire),
+            version: applied.version,
+            leader: role.leader.map(|leader| leader.to_string()),
+            votes: role.votes,
+            last_term: last.map_or(0, |last| last.leader_id.term),
+            last_log: last.map_or(0, |last| last.index),
+            applied: index,
+            digest,
+            requests,
+            request_bytes,
+            ..closed
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! `log.redb`: the Raft log, this node's vote and its identity. One transaction with one sync stores all that is
+//! pending. The state has a file of its own, so that its pages are not written with each entry.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::{EntryPayload, LogIdOptionExt};
+use parking_lot::Mutex;
+use rand::RngCore;
+use redb::WriteTransaction;
+use slimfaas_model::codec::{Codec, Reader, fixed, record};
+
+use super::database::{self, CHECKSUM_MISMATCH, Database, ReadTable, TableName};
+use super::types::{Entropy, LogEntry, LogId, Vote};
+use super::wire;
+use crate::state::tables::{Result, TableError};
+use crate::status::UNSET;
+
+/// Maps an index to the entry, followed by the last entry that was known to be committed when it was written.
+const ENTRIES: TableName<'static> = TableName::new("entries");
+
+const VOTE: &str = "vote";
+const IDENTITY: &str = "identity";
+
+record! {
+    /// The ids under which this node takes part in Raft.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub(super) struct NodeIdentity {
+        pub(super) node: u64 as fixed,
+        /// Id of the cluster; zero until the node belongs to one.
+        pub(super) cluster: u64 as fixed,
+        /// Clusters that this node replaced by a restore or a recovery.
+        pub(super) replaces: Vec<u64>,
+    }
+}
+
+impl NodeIdentity {
+    /// Generates a node id. The upper half identifies the name, for operators. The random lower half makes each disk
+    /// another node: a pod that lost its disk must not vote as the node that it was.
+    pub(super) fn new(name: &str) -> Self {
+        let node = u64::from(crc32fast::hash(name.as_bytes())) << 32 | Entropy.next_u64() >> 32;
+        Self { node, cluster: UNSET, replaces: Vec::new() }
+    }
+}
+
+/// All methods but [`LogDatabase::pin`] and [`LogDatabase::release`] block.
+pub(super) struct LogDatabase {
+    pub(super) database: Database,
+    front: Mutex<LogFront>,
+}
+
+/// The indices that decide which entries can be deleted.
+#[derive(Default)]
+struct LogFront {
+    /// Entries below this index are deleted.
+    deleted: u64,
+    /// The durable state needs no entry below this index.
+    released: u64,
+    /// Number of readers by the first entry that they may need.
+    pins: BTreeMap<u64, u32>,
+}
+
+/// Keeps the entries that the state needed at its creation. Unlike a transaction, it does not keep pages.
+pub(super) struct LogPin {
+    pub(super) log: Arc<LogDatabase>,
+    first: u64,
+}
+
+/// The log as found when it is opened.
+pub(super) struct SavedLog {
+    pub(super) identity: NodeIdentity,
+    pub(super) vote: Option<Vote>,
+    /// The last entry, which may be purged.
+    pub(super) last: Option<LogId>,
+    /// The last entry that is known to be committed.
+    pub(super) committed: Option<LogId>,
+}
+
+/// Changes of the log that become durable together.
+pub(super) struct LogTransaction<'a> {
+    log: &'a LogDatabase,
+    pub(super) transaction: WriteTransaction,
+}
+
+impl LogDatabase {
+    pub(super) fn new(database: Database) -> Self {
+        Self { database, front: Mutex::default() }
+    }
+
+    /// Checks that the entries follow `purged` without a gap, and passes the index and size of each part to `count`.
+    pub(super) fn load(&self, purged: Option<LogId>, mut count: impl FnMut(u64, usize)) -> Result<SavedLog> {
+        let transaction = self.database.read()?;
+        let table = transaction.open_table(ENTRIES)?;
+        let first = purged.map_or(0, |purged| purged.index + 1);
+        let mut next = first;
+        for row in table.range::<&[u8]>(&first.to_be_bytes()[..]..)? {
+            let (key, part) = row?;
+            let index = key.value().first_chunk().map_or(u64::MAX, |index| u64::from_be_bytes(*index));
+            if index > next {
+                return Err(TableError::CorruptLog { index: next, problem: "is missing" });
+            }
+            next = index + 1;
+            count(index, part.value().len());
+        }
+        self.release(first);
+        let last = if next > first { read_entry(&table, next - 1)? } else { None };
+        Ok(SavedLog {
+            identity: self.identity()?,
+            vote: database::property(&transaction, VOTE, wire::read_vote)?,
+            last: last.as_ref().map(|(entry, _)| entry.log_id).or(purged),
+            committed: last.and_then(|(_, committed)| committed),
+        })
+    }
+
+    pub(super) fn identity(&self) -> Result<NodeIdentity> {
+        let identity = database::property(&self.database.read()?, IDENTITY, NodeIdentity::read)?;
+        identity.ok_or_else(|| TableError::CorruptFile("the node id is missing".to_owned()))
+    }
+
+    /// Returns whether the node has never voted, and so has no entry either.
+    pub(super) fn is_unused(&self) -> Result<bool> {
+        Ok(database::property(&self.database.read()?, VOTE, wire::read_vote)?.is_none())
+    }
+
+    /// Reads consecutive entries from the start of the range, until one is missing or they exceed `bytes_max`.
+    pub(super) fn entries(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>> {
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for index in range {
+            let Some((entry, _)) = read_entry(&table, index)? else { break };
+            bytes += wire::entry_size(&entry);
+            entries.push(entry);
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the commands of an entry, or `None` if it is not in the log or has none.
+    pub(super) fn content(&self, index: u64) -> Result<Option<Bytes>> {
+        Ok(self.entries(index..index.saturating_add(1), 0)?.pop().and_then(|entry| match entry.payload {
+            EntryPayload::Normal(content) => Some(content.0),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        }))
+    }
+
+    /// Returns the index and the commands of all later entries, from one read transaction.
+    pub(super) fn contents_after(&self, last: Option<LogId>) -> Result<impl Iterator<Item = Result<(u64, Bytes)>>> {
+        let table = self.database.read()?.open_table(ENTRIES)?;
+        let entries = (last.next_index()..).map_while(move |index| read_entry(&table, index).transpose());
+        Ok(entries.filter_map(|read| match read {
+            Ok((LogEntry { log_id, payload: EntryPayload::Normal(content) }, _)) => Some(Ok((log_id.index, content.0))),
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        }))
+    }
+
+    pub(super) fn begin(&self) -> Result<LogTransaction<'_>> {
+        Ok(LogTransaction { log: self, transaction: self.database.write()? })
+    }
+
+    /// Lets a later transaction delete the entries below an index, which the durable state must not need.
+    pub(super) fn release(&self, below: u64) {
+        self.front.lock().released = below;
+    }
+
+    pub(super) fn pin(self: &Arc<Self>) -> LogPin {
+        let mut front = self.front.lock();
+        let first = front.released;
+        *front.pins.entry(first).or_default() += 1;
+        LogPin { log: Arc::clone(self), first }
+    }
+}
+
+fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<(LogEntry, Option<LogId>)>> {
+    let key = index.to_be_bytes();
+    let Some(stored) = database::read_parts(table, &key)? else { return Ok(None) };
+    let value = database::verified(&key, stored).ok_or(TableError::CorruptLog { index, problem: CHECKSUM_MISMATCH })?;
+    let mut reader = Reader::new(value);
+    let read = wire::read_entry(&mut reader).and_then(|entry| Ok((entry, reader.option(wire::read_log_id)?)));
+    read.map(Some).map_err(TableError::undecodable_entry(index))
+}
+
+impl LogTransaction<'_> {
+    /// Appends entries behind the last one. `committed` is stored with them, which costs no further page.
+    pub(super) fn append(&self, entries: &[LogEntry], committed: Option<LogId>) -> Result<()> {
+        let mut table = self.transaction.open_table(ENTRIES)?;
+        entries.iter().try_for_each(|entry| {
+            let value = wire::encoded(wire::entry_size(entry), |writer| {
+                wire::write_entry(writer, entry);
+                writer.option(committed.as_ref(), wire::write_log_id);
+            });
+            database::put_parts(&mut table, &entry.log_id.index.to_be_bytes(), &value)
+        })
+    }
+
+    pub(super) fn delete(&self, range: Range<u64>) -> Result<()> {
+        let (start, end) = (range.start.to_be_bytes(), range.end.to_be_bytes());
+        Ok(self.transaction.open_table(ENTRIES)?.retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?)
+    }
+
+    pub(super) fn save_vote(&self, vote: &Vote) -> Result<()> {
+        database::put_property(&self.transaction, VOTE, &wire::encoded(24, |writer| wire::write_vote(writer, vote)))
+    }
+
+    pub(super) fn save_identity(&self, identity: &NodeIdentity) -> Result<()> {
+        database::put_property(&self.transaction, IDENTITY, &identity.to_row())
+    }
+
+    /// Deletes the released entries that no reader needs, and syncs.
+    pub(super) fn commit(self) -> Result<()> {
+        let unneeded = {
+            let mut front = self.log.front.lock();
+            let below = front.pins.keys().next().copied().unwrap_or(front.released);
+            std::mem::replace(&mut front.deleted, below)..below
+        };
+        if !unneeded.is_empty() {
+            self.delete(unneeded)?;
+        }
+        Ok(self.transaction.commit()?)
+    }
+}
+
+impl Drop for LogPin {
+    fn drop(&mut self) {
+        let mut front = self.log.front.lock();
+        front.pins.entry(self.first).and_modify(|readers| *readers -= 1);
+        front.pins.retain(|_, readers| *readers > 0);
+    }
+}

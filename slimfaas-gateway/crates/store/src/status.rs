@@ -1,0 +1,431 @@
+//! The status that members report to each other, and the conclusions that a member draws from it.
+//!
+//! Pure. `raft::monitor` exchanges the reports and acts on the conclusions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use slimfaas_model::codec::{fixed, record, tagged};
+
+use crate::state::queue::command::QueueQuota;
+use crate::state::tables::TableError;
+
+/// Placeholder id: any node, or no node or cluster yet.
+pub(crate) const UNSET: u64 = 0;
+
+tagged! {
+    /// Kind of a [`StoreProblem`].
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum ProblemKind {
+        /// The files are being opened, or changed by an administrator.
+        Opening = 0,
+        /// The volume has less free space than the reserve.
+        DiskFull = 1,
+        /// A write has not returned for several seconds.
+        DiskStalled = 2,
+        /// An I/O error or a bug closed the store, which is reopened periodically.
+        Failed = 3,
+        /// The files are corrupt, and no peer has their content.
+        Corrupt = 4,
+        /// The files or the cluster have a version that this release does not support.
+        OtherVersion = 5,
+        /// The leader lacks entries that this member has committed.
+        LogConflict = 6,
+        /// A peer belongs to another cluster.
+        SplitBrain = 7,
+        /// A peer has restored or recovered a cluster that replaces this member's.
+        Replaced = 8,
+        /// There is no contact with a leader, or the leader has none with a majority.
+        NoLeader = 9,
+        /// A peer had another state at the same log index.
+        Diverged = 10,
+        /// The member may lack log entries or body files that its peers have.
+        CatchingUp = 11,
+        /// Running gateways have not joined a restored or recovered cluster, which rejects new requests meanwhile.
+        AwaitingPeers = 12,
+        /// A restored or recovered cluster accepts requests with fewer voters than there should be gateways.
+        UnderReplicated = 13,
+    }
+}
+
+impl ProblemKind {
+    /// All kinds, in the order of their tags.
+    pub const ALL: [Self; 14] = [
+        Self::Opening,
+        Self::DiskFull,
+        Self::DiskStalled,
+        Self::Failed,
+        Self::Corrupt,
+        Self::OtherVersion,
+        Self::LogConflict,
+        Self::SplitBrain,
+        Self::Replaced,
+        Self::NoLeader,
+        Self::Diverged,
+        Self::CatchingUp,
+        Self::AwaitingPeers,
+        Self::UnderReplicated,
+    ];
+
+    /// Returns the name in metrics and in the status.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Opening => "opening",
+            Self::DiskFull => "disk_full",
+            Self::DiskStalled => "disk_stalled",
+            Self::Failed => "failed",
+            Self::Corrupt => "corrupt",
+            Self::OtherVersion => "other_version",
+            Self::LogConflict => "log_conflict",
+            Self::SplitBrain => "split_brain",
+            Self::Replaced => "replaced",
+            Self::NoLeader => "no_leader",
+            Self::Diverged => "diverged",
+            Self::CatchingUp => "catching_up",
+            Self::AwaitingPeers => "awaiting_peers",
+            Self::UnderReplicated => "under_replicated",
+        }
+    }
+
+    /// Returns whether new requests are rejected at once, and not after waiting for the problem to end.
+    pub(crate) fn rejects_requests(self) -> bool {
+        !self.allows_storing() && !matches!(self, Self::Opening | Self::NoLeader)
+    }
+
+    fn allows_storing(self) -> bool {
+        matches!(self, Self::Diverged | Self::CatchingUp | Self::UnderReplicated)
+    }
+}
+
+record! {
+    /// A condition of one member that needs attention if it lasts.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct StoreProblem {
+        /// Kind of the problem.
+        pub kind: ProblemKind,
+        /// Cause and next step, for administrators: it may name files and peers.
+        pub message: String,
+    }
+}
+
+impl StoreProblem {
+    pub(crate) fn new(kind: ProblemKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    pub(crate) fn opening() -> Self {
+        Self::new(ProblemKind::Opening, "the store is being opened")
+    }
+}
+
+impl From<&TableError> for StoreProblem {
+    fn from(error: &TableError) -> Self {
+        let kind = match error {
+            TableError::Full => ProblemKind::DiskFull,
+            TableError::Database(_) => ProblemKind::Failed,
+            TableError::OtherVersion { .. } | TableError::OldFormat(_) => ProblemKind::OtherVersion,
+            TableError::Corrupt { .. } | TableError::CorruptLog { .. } | TableError::CorruptFile(_) => {
+                ProblemKind::Corrupt
+            }
+        };
+        Self::new(kind, error.to_string())
+    }
+}
+
+impl<E: Into<TableError>> From<E> for StoreProblem {
+    fn from(error: E) -> Self {
+        Self::from(&error.into())
+    }
+}
+
+record! {
+    /// The report of one gateway about its store. Later releases may append fields.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct MemberStatus {
+        /// Name of the gateway.
+        pub name: String,
+        /// Raft id of the member; zero while its files are closed.
+        pub node: u64 as fixed,
+        /// Id of its cluster; zero while it has none, or its files are closed.
+        pub cluster: u64 as fixed,
+        /// Clusters that this member replaced by a restore or a recovery.
+        pub replaces: Vec<u64>,
+        /// False only if the member certainly has no log, and is not about to bootstrap one.
+        pub has_log: bool,
+        /// Release of the gateway, such as `0.1.0`.
+        pub release: String,
+        /// Cluster version of its state.
+        pub version: u32,
+        /// Latest cluster version to which the member agrees.
+        pub version_max: u32,
+        /// Name of the leader that it knows.
+        pub leader: Option<String>,
+        /// True if the member is a voter.
+        pub votes: bool,
+        /// Term of its last log entry.
+        pub last_term: u64,
+        /// Index of its last log entry.
+        pub last_log: u64,
+        /// Index of the last entry that it has applied.
+        pub applied: u64,
+        /// Digest of its state as of `applied`.
+        pub digest: u64 as fixed,
+        /// Number of queued requests, including dead letters.
+        pub requests: u64,
+        /// Bytes of those requests.
+        pub request_bytes: u64,
+        /// Free bytes of its volume.
+        pub free_bytes: Option<u64>,
+        /// Limits of the queue that its options and its volume allow.
+        pub quota: Option<QueueQuota>,
+        /// Current problems, ordered by kind.
+        pub problems: Vec<StoreProblem>,
+        /// True if the member is shutting down, and its volume will be deleted.
+        pub loses_volume: bool,
+    }
+}
+
+impl MemberStatus {
+    /// Returns whether the member is expected to store a new request.
+    pub fn can_store(&self) -> bool {
+        self.leader.is_some() && self.problems.iter().all(|problem| problem.kind.allows_storing())
+    }
+
+    /// Returns whether the member votes, and has caught up with the log and the body files.
+    pub fn is_full_copy(&self) -> bool {
+        self.votes && !self.has(ProblemKind::CatchingUp)
+    }
+
+    /// Returns whether the member has a problem of this kind.
+    pub fn has(&self, kind: ProblemKind) -> bool {
+        self.problems.iter().any(|problem| problem.kind == kind)
+    }
+}
+
+/// Reports a peer of another cluster, unless one of the two clusters was replaced by the other.
+pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
+    if me.cluster == UNSET {
+        return None;
+    }
+    if let Some(MemberStatus { name, .. }) = peers.iter().find(|peer| peer.replaces.contains(&me.cluster)) {
+        let message = format!(
+            "{name} has restored or recovered the store. This gateway joins it once its former store is empty; to \
+             discard what is left there, take a backup and run `slimfaas store reset --force` on this gateway"
+        );
+        return Some(StoreProblem::new(ProblemKind::Replaced, message));
+    }
+    let mut known = BTreeSet::from([UNSET, me.cluster]);
+    known.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
+    let others = names(peers.iter().filter(|peer| !known.contains(&peer.cluster)).map(|peer| &peer.name))?;
+    let message = format!(
+        "another store is in use by {others}. Both deliver what they hold, and reject new requests. Compare them \
+         with `slimfaas store status`, and run `slimfaas store reset` on the gateways of one of them once it is \
+         empty; --force discards what is left"
+    );
+    Some(StoreProblem::new(ProblemKind::SplitBrain, message))
+}
+
+/// Reports the gateways that a restored or recovered cluster still lacks. The member that created it decides, from the
+/// number of `voters` and the names of the gateways that are `missing` among them; the others repeat its rejection.
+pub(crate) fn missing_peers(
+    me: &MemberStatus,
+    peers: &[MemberStatus],
+    voters: usize,
+    missing: &[String],
+) -> Option<StoreProblem> {
+    if me.replaces.is_empty() {
+        let creator =
+            peers.iter().find(|peer| !peer.replaces.is_empty() && [UNSET, peer.cluster].contains(&me.cluster));
+        return creator?.problems.iter().find(|problem| problem.kind == ProblemKind::AwaitingPeers).cloned();
+    }
+    let is_missing = |peer: &&MemberStatus| missing.contains(&peer.name);
+    let is_minority = voters <= peers.iter().filter(is_missing).count();
+    let awaited = peers.iter().filter(|peer| me.replaces.contains(&peer.cluster) || is_minority && is_missing(peer));
+    if let Some(awaited) = names(awaited.map(|peer| &peer.name)) {
+        let message = format!(
+            "the restored or recovered store delivers, but rejects new requests until it is joined by {awaited}. If \
+             that lasts, take a backup and run `slimfaas store reset --force` on each that reports `replaced`, and \
+             repair or stop the others"
+        );
+        return Some(StoreProblem::new(ProblemKind::AwaitingPeers, message));
+    }
+    let message = format!(
+        "the restored or recovered store accepts requests without a copy on {}: start or repair these gateways, or \
+         scale down",
+        names(missing.iter())?
+    );
+    Some(StoreProblem::new(ProblemKind::UnderReplicated, message))
+}
+
+/// Explains why there is no leader. `voters` has the names of the voters by id.
+pub(crate) fn no_leader(me: &MemberStatus, peers: &[MemberStatus], voters: &BTreeMap<u64, String>) -> StoreProblem {
+    let members = || peers.iter().chain([me]);
+    let is_lost = |(id, name): &(&u64, &String)| {
+        members().any(|member| member.name == **name && member.node != UNSET && member.node != **id)
+    };
+    let lost: Vec<&String> = voters.iter().filter(is_lost).map(|(_, name)| name).collect();
+    let copies = names(peers.iter().filter(|peer| peer.node == me.node).map(|peer| &peer.name));
+    let message = match (copies, names(lost.iter().copied())) {
+        _ if peers.iter().any(|peer| peer.replaces.contains(&me.cluster)) => {
+            "the former store has no leader, and does not drain: take a backup, and run `slimfaas store reset --force`"
+                .to_owned()
+        }
+        (Some(copies), _) => format!(
+            "no leader: this gateway and {copies} have copies of the same files. Run `slimfaas store recover` on one \
+             of them, and `slimfaas store reset --force` on the others"
+        ),
+        (None, Some(names)) if lost.len() * 2 >= voters.len() => format!(
+            "quorum lost: the volumes of {names} were replaced. Run `slimfaas store recover` on the voter with the \
+             longest log, which `slimfaas store status` shows"
+        ),
+        _ if voters.is_empty() => "not a member yet: see `slimfaas store status` for the state of the peers".to_owned(),
+        _ => format!(
+            "no leader: a majority of {} must run and reach each other. If their volumes are lost, run \
+             `slimfaas store recover` on the voter with the longest log",
+            names(voters.values()).unwrap_or_default()
+        ),
+    };
+    StoreProblem::new(ProblemKind::NoLeader, message)
+}
+
+/// Returns whether the store can continue on `peers` alone. Half of the voters are enough, as a member that stops gives
+/// up its vote if their number is even.
+pub(crate) fn survives_on(peers: &[MemberStatus], voters: &BTreeMap<u64, String>) -> bool {
+    let staying = peers.iter().filter(|peer| voters.contains_key(&peer.node) && !peer.loses_volume);
+    staying.count() * 2 >= voters.len()
+}
+
+/// Reports the peers whose state differed from this member's.
+pub(crate) fn diverged<'a>(peers: impl Iterator<Item = &'a String>) -> Option<StoreProblem> {
+    let message = format!(
+        "the state differs from that of {} at the same log index. Take a backup on each gateway, run \
+         `slimfaas store reset` on the one that differs from the majority, and report a bug",
+        names(peers)?
+    );
+    Some(StoreProblem::new(ProblemKind::Diverged, message))
+}
+
+fn names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
+    let names: BTreeSet<&str> = names.map(String::as_str).collect();
+    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
+}
+
+/// Returns the version to which the cluster can be raised. `members` has `None` for each one that did not report.
+pub(crate) fn next_version(current: u32, members: &[Option<&MemberStatus>]) -> Option<u32> {
+    let agreed = members.iter().map(|member| member.map(|member| member.version_max)).min()??;
+    (agreed > current).then_some(agreed)
+}
+
+/// Returns the limits that should replace `current`: the leader's, within the bytes that every member can hold. A
+/// member that did not report is assumed to hold what it had to so far.
+pub(crate) fn next_quota(
+    current: QueueQuota,
+    leader: QueueQuota,
+    members: &[Option<&MemberStatus>],
+) -> Option<QueueQuota> {
+    let quotas = members.iter().map(|member| member.and_then(|member| member.quota).unwrap_or(current));
+    let wanted = quotas.fold(leader, |wanted, quota| QueueQuota {
+        function_bytes: wanted.function_bytes.min(quota.function_bytes),
+        total_bytes: wanted.total_bytes.min(quota.total_bytes),
+        dead_bytes: wanted.dead_bytes.min(quota.dead_bytes),
+        ..wanted
+    });
+    (wanted != current).then_some(wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, node: u64, cluster: u64) -> MemberStatus {
+        MemberStatus { name: name.to_owned(), node, cluster, ..MemberStatus::default() }
+    }
+
+    #[test]
+    fn two_clusters_are_a_split_brain_unless_one_replaces_the_other() {
+        let check = |me: &MemberStatus, peers: &[MemberStatus], expected| {
+            assert_eq!(other_cluster(me, peers).map(|problem| problem.kind), expected, "{me:?} {peers:?}");
+        };
+        let (old, joined, empty) = (member("a", 1, 7), member("b", 2, 8), member("c", 3, UNSET));
+        let recovered = MemberStatus { replaces: vec![7], ..member("d", 4, 8) };
+        check(&old, &[member("b", 2, 7), empty.clone()], None);
+        check(&empty, &[old.clone(), joined.clone()], None);
+        check(&old, &[joined.clone(), empty], Some(ProblemKind::SplitBrain));
+        check(&old, &[joined.clone(), recovered.clone()], Some(ProblemKind::Replaced));
+        check(&joined, &[old.clone(), recovered.clone()], None);
+        check(&recovered, &[old, joined], None);
+        let rival = MemberStatus { cluster: 9, ..recovered.clone() };
+        check(&recovered, &[rival], Some(ProblemKind::SplitBrain));
+    }
+
+    #[test]
+    fn a_recovered_cluster_rejects_requests_while_running_peers_are_missing() {
+        use ProblemKind::{AwaitingPeers, UnderReplicated};
+        let recovered = MemberStatus { replaces: vec![7], ..member("a", 1, 8) };
+        let waiting = MemberStatus { problems: vec![StoreProblem::new(AwaitingPeers, "")], ..recovered.clone() };
+        let (joined, empty, replaced) = (member("b", 2, 8), member("c", 3, UNSET), member("c", 3, 7));
+        for (case, me, peers, missing, expected) in [
+            ("the peers do not run", &recovered, vec![], "b c", Some(UnderReplicated)),
+            ("one voter of two", &recovered, vec![&empty], "b c", Some(AwaitingPeers)),
+            ("two voters of three", &recovered, vec![&joined, &empty], "c", Some(UnderReplicated)),
+            ("a replaced peer", &recovered, vec![&joined, &replaced], "c", Some(AwaitingPeers)),
+            ("a later scale-up", &recovered, vec![&empty], "", None),
+            ("a member", &joined, vec![&waiting], "", Some(AwaitingPeers)),
+            ("a future member", &empty, vec![&waiting], "", Some(AwaitingPeers)),
+            ("a first start", &joined, vec![&empty], "a c", None),
+        ] {
+            let peers: Vec<_> = peers.into_iter().cloned().collect();
+            let missing: Vec<_> = missing.split_whitespace().map(str::to_owned).collect();
+            let problem = missing_peers(me, &peers, 3 - missing.len(), &missing);
+            assert_eq!(problem.map(|problem| problem.kind), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn explains_a_missing_leader() {
+        let voters = BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_owned())));
+        for (peers, expected) in [
+            (vec![], "a majority of a, b, c must run"),
+            (vec![member("b", 8, UNSET), member("c", UNSET, UNSET)], "a majority of a, b, c must run"),
+            (vec![member("b", 8, UNSET), member("c", 9, UNSET)], "quorum lost: the volumes of b, c"),
+            (vec![member("b", 1, 7), member("c", 1, 7)], "b, c have copies of the same files"),
+            (vec![MemberStatus { replaces: vec![7], ..member("b", 8, 8) }, member("c", 9, 8)], "reset --force"),
+        ] {
+            let message = no_leader(&member("a", 1, 7), &peers, &voters).message;
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn the_store_survives_on_half_of_its_voters() {
+        let (b, c) = (member("b", 2, 7), member("c", 3, 7));
+        for (voters, peers, expected) in [
+            (1, vec![], false),
+            (1, vec![b.clone()], false),
+            (2, vec![b.clone()], true),
+            (3, vec![b.clone(), c.clone()], true),
+            (3, vec![b.clone(), member("c", 9, UNSET)], false),
+            (3, vec![b, MemberStatus { loses_volume: true, ..c }], false),
+        ] {
+            let voters = (1..=voters).map(|node| (node, String::new())).collect();
+            assert_eq!(survives_on(&peers, &voters), expected, "{voters:?} {peers:?}");
+        }
+    }
+
+    #[test]
+    fn raises_the_version_once_all_members_support_it() {
+        let [one, two, three] = [1, 2, 3].map(|version_max| MemberStatus { version_max, ..MemberStatus::default() });
+        assert_eq!(next_version(1, &[Some(&two), Some(&three)]), Some(2));
+        assert_eq!(next_version(1, &[Some(&two), Some(&one)]), None);
+        assert_eq!(next_version(1, &[Some(&two), None]), None);
+        assert_eq!(next_version(3, &[Some(&two)]), None, "never lowered");
+    }
+
+    #[test]
+    fn the_quota_fits_the_smallest_volume() {
+        let quota = |total_bytes| QueueQuota { total_bytes, ..QueueQuota::default() };
+        let small = MemberStatus { quota: Some(quota(10)), ..MemberStatus::default() };
+        assert_eq!(next_quota(quota(50), quota(99), &[Some(&small), None]), Some(quota(10)));
+        assert_eq!(next_quota(quota(5), quota(99), &[Some(&small)]), Some(quota(10)));
+        assert_eq!(next_quota(quota(5), quota(99), &[Some(&small), None]), None);
+    }
+}

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Uri};
-use http_body_util::{BodyExt as _, Full, Limited};
+use http::{HeaderMap, Method, Request, Response, Uri, header};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
+use slimfaas_model::delivery::{self, RETRY_AFTER_IN_MEMORY_MAX};
 use slimfaas_runtime::clock::{self, Instant};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::metrics::{ConnectorMetrics, RECORDS, WAITS};
@@ -28,6 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Bytes of a response body that are kept, to recognize a rejection by the gateway.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The HTTP client that delivers the records of one binding to the gateway.
@@ -48,12 +51,58 @@ pub(crate) struct GatewayClient {
     warned: Mutex<Option<Instant>>,
 }
 
+/// A request body that hyper drops once it is written, or its connection has closed.
+struct TrackedBody {
+    bytes: Bytes,
+    _in_use: oneshot::Sender<()>,
+}
+
+impl AsRef<[u8]> for TrackedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// The result of one delivery attempt.
 struct GatewayResult {
     verdict: DeliveryVerdict,
-    /// The HTTP status, or `none` if there was no response.
+    /// The HTTP status, or `none` if there was no complete response.
     cause: String,
     detail: String,
+    /// Minimum delay before the next attempt.
+    retry_after: Duration,
+}
+
+impl GatewayResult {
+    /// Reads a response to its end, since closing the connection would cancel the function's handler.
+    async fn read(kind: RouteKind, response: Response<Incoming>) -> Self {
+        let (head, mut body) = response.into_parts();
+        let mut start = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let data = match frame {
+                Ok(frame) => frame.into_data().unwrap_or_default(),
+                Err(error) if kind == RouteKind::Sync => {
+                    return Self::incomplete(DeliveryVerdict::Failed, error.into());
+                }
+                Err(error) => return Self::incomplete(DeliveryVerdict::Wait, error.into()),
+            };
+            start.extend_from_slice(&data[..data.len().min(RESPONSE_BYTES_MAX - start.len())]);
+        }
+        let retry_after = match kind {
+            RouteKind::Sync => delivery::retry_after(&head.headers, clock::utc().into()).min(RETRY_AFTER_IN_MEMORY_MAX),
+            // The gateway's own value is a constant, during which a short queue would run empty.
+            RouteKind::Async => Duration::ZERO,
+        };
+        let status = head.status.as_u16();
+        let detail = head.headers.get(header::LOCATION).map_or(start.as_slice(), |location| location.as_bytes());
+        let detail = String::from_utf8_lossy(&detail[..detail.len().min(200)]).into_owned();
+        let verdict = classify(kind, status, problem(&start).as_deref());
+        Self { verdict, cause: status.to_string(), detail, retry_after }
+    }
+
+    fn incomplete(verdict: DeliveryVerdict, error: anyhow::Error) -> Self {
+        Self { verdict, cause: "none".to_owned(), detail: format!("{error:#}"), retry_after: Duration::ZERO }
+    }
 }
 
 impl GatewayClient {
@@ -101,7 +150,7 @@ impl GatewayClient {
             if result.verdict == DeliveryVerdict::Failed && failures < RETRY_SECONDS.len() {
                 (permit, retry_lock) = (None, None);
                 self.metrics.count(WAITS, &self.binding, ("status", &result.cause));
-                sleep(Duration::from_secs(RETRY_SECONDS[failures])).await;
+                sleep(Duration::from_secs(RETRY_SECONDS[failures]).max(result.retry_after)).await;
                 failures += 1;
                 continue;
             }
@@ -148,7 +197,7 @@ impl GatewayClient {
                         // No backoff here: the previous holder of the lock may have succeeded.
                         retry_lock = Some(self.retry_lock.lock().await);
                     } else {
-                        sleep(backoff(waits)).await;
+                        sleep(backoff(waits).max(result.retry_after)).await;
                         waits += 1;
                     }
                 }
@@ -169,36 +218,33 @@ impl GatewayClient {
 
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
         let limit = if is_queued(route) { self.http_timeout } else { CALL_TIMEOUT };
-        let sent = timeout(limit, self.exchange(route, record.headers.clone(), record.body.clone()));
-        match sent.await.unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}"))) {
-            Ok((status, body)) => {
-                let verdict = classify(kind, status, problem(&body).as_deref());
-                let detail = String::from_utf8_lossy(&body[..body.len().min(200)]).into_owned();
-                GatewayResult { verdict, cause: status.to_string(), detail }
+        let sent = timeout(limit, async {
+            let (in_use, released) = oneshot::channel();
+            let body = Bytes::from_owner(TrackedBody { bytes: record.body.clone(), _in_use: in_use });
+            let response = self.post(route, record.headers.clone(), body).await?;
+            let result = GatewayResult::read(kind, response).await;
+            if result.verdict == DeliveryVerdict::Delivered {
+                // A function may respond before it reads the record, whose offset must not be committed yet.
+                let _closed = released.await;
             }
-            Err(error) => {
-                let detail = format!("{error:#}");
-                GatewayResult { verdict: DeliveryVerdict::Wait, cause: "none".to_owned(), detail }
-            }
-        }
+            anyhow::Ok(result)
+        });
+        let result = sent.await.unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}")));
+        result.unwrap_or_else(|error| GatewayResult::incomplete(DeliveryVerdict::Wait, error))
     }
 
-    async fn exchange(&self, route: &str, headers: HeaderMap, body: Bytes) -> anyhow::Result<(u16, Bytes)> {
+    async fn post(&self, route: &str, headers: HeaderMap, body: Bytes) -> anyhow::Result<Response<Incoming>> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::try_from(format!("{}{route}", self.base)).context("invalid address")?;
         *request.headers_mut() = headers;
-        let (head, body) = self.client.request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        // If a function's response is too large, only its status counts.
-        let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-        Ok((head.status.as_u16(), body))
+        Ok(self.client.request(request).await?)
     }
 
     /// Wakes the binding's function.
     pub(crate) async fn wake(&self) -> anyhow::Result<()> {
-        let request = self.exchange(&self.wake_route, HeaderMap::new(), Bytes::new());
-        let (status, _) = timeout(self.http_timeout, request).await.context("no response")??;
+        let request = self.post(&self.wake_route, HeaderMap::new(), Bytes::new());
+        let status = timeout(self.http_timeout, request).await.context("no response")??.status().as_u16();
         anyhow::ensure!((200..300).contains(&status), "the gateway responded with {status}");
         Ok(())
     }

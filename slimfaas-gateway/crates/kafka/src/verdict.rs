@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use slimfaas_model::delivery;
+
 /// Retry delays of a failed in-order delivery, in seconds. After the last one, the record goes to the function's queue.
 pub(crate) const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
 
@@ -29,15 +31,17 @@ pub(crate) enum DeliveryVerdict {
     Rejected,
 }
 
-/// Classifies a response. `problem` is the problem type if the gateway itself rejected the request.
+/// Classifies a complete response. `problem` is the problem type if the gateway itself rejected the request.
 pub(crate) fn classify(route: RouteKind, status: u16, problem: Option<&str>) -> DeliveryVerdict {
     match (route, status) {
-        (RouteKind::Async, 200..=299) | (RouteKind::Sync, 200..=399) => DeliveryVerdict::Delivered,
+        (RouteKind::Async, 200..=299) => DeliveryVerdict::Delivered,
+        (RouteKind::Sync, _) if delivery::is_success(status) => DeliveryVerdict::Delivered,
         // Only these are about the record. Others, such as 403 and 404, come from a configuration that can be
         // corrected.
         (RouteKind::Async, 400 | 413 | 414 | 415 | 422 | 431) => DeliveryVerdict::Rejected,
         (RouteKind::Async, _) | (RouteKind::Sync, 408 | 425 | 429) => DeliveryVerdict::Wait,
-        (RouteKind::Sync, 400..=499) => DeliveryVerdict::Rejected,
+        // The queue follows redirects: only the gateway knows whether a `Location` names the function's replica.
+        (RouteKind::Sync, 300..=499) => DeliveryVerdict::Rejected,
         // A record may be what makes the function crash or hang.
         (RouteKind::Sync, _) => match problem {
             None | Some("response-failed" | "response-timeout") => DeliveryVerdict::Failed,
@@ -80,7 +84,9 @@ mod tests {
         check(Async, 403, Some("unknown-host"), Wait);
         check(Async, 413, Some("body-too-large"), Rejected);
         check(Sync, 200, None, Delivered);
-        check(Sync, 302, None, Delivered);
+        check(Sync, 303, None, Delivered);
+        check(Sync, 302, None, Rejected);
+        check(Sync, 307, None, Rejected);
         check(Sync, 422, None, Rejected);
         check(Sync, 429, None, Wait);
         check(Sync, 500, None, Failed);

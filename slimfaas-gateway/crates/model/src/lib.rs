@@ -3,7 +3,7 @@
 //! Start with [`function`] and [`spec`], which identify and configure a function. The other modules are, by topic:
 //!
 //! - access control: [`caller`], [`visibility`], [`path`], [`identity`];
-//! - queue and jobs: [`id`], [`request`], [`job`], [`cron`], and their binary encoding in [`codec`];
+//! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - networking: [`address`], [`network`], [`peer`];
 //! - status and metrics: [`problem`], [`stats`].
@@ -15,6 +15,7 @@ pub mod backoff;
 pub mod caller;
 pub mod codec;
 pub mod cron;
+pub mod delivery;
 pub mod freeze;
 pub mod function;
 pub mod id;
@@ -25,6 +26,7 @@ pub mod path;
 pub mod peer;
 pub mod percent;
 pub mod problem;
+pub mod quantity;
 pub mod request;
 pub mod schedule;
 pub mod spec;

@@ -24,19 +24,53 @@ pub struct Peer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredNodes {
     names: Option<Arc<BTreeSet<Arc<str>>>>,
-    /// Some current gateways replace earlier ones, so a gateway that is not running may already have a store.
-    pub have_run: bool,
+    /// Gateways lose their volume with their pod, so one that is not listed as a peer has no store.
+    pub are_ephemeral: bool,
+    /// The store that the orchestrator has on record for these gateways.
+    pub store: RecordedStore,
+}
+
+/// The result of looking up the [`StoreRecord`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum RecordedStore {
+    /// The installation is new, or its orchestrator keeps no record.
+    #[default]
+    Absent,
+    /// The orchestrator has not responded yet.
+    Unknown,
+    /// A store exists, or has existed.
+    Found(StoreRecord),
+}
+
+/// The identity of a store, kept outside of its volumes so that a gateway with an empty one bootstraps no second store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreRecord {
+    /// Id of the Raft cluster.
+    pub cluster: u64,
+    /// Names of its voters.
+    pub voters: BTreeSet<String>,
 }
 
 impl DesiredNodes {
     /// Creates the set from gateway names. An empty list counts as unknown: at least one gateway has to keep the store.
     pub fn named(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         let names: BTreeSet<Arc<str>> = names.into_iter().collect();
-        Self { names: (!names.is_empty()).then(|| Arc::new(names)), have_run: false }
+        Self { names: (!names.is_empty()).then(|| Arc::new(names)), ..Self::default() }
+    }
+
+    /// Returns the names; none if they are unknown.
+    pub fn names(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.names.as_deref().into_iter().flatten()
     }
 
     /// Returns whether a gateway was removed permanently.
     pub fn exclude(&self, name: &str) -> bool {
         self.names.as_ref().is_some_and(|names| !names.contains(name))
+    }
+
+    /// Returns the voters of the recorded store.
+    pub fn recorded_voters(&self) -> impl Iterator<Item = &String> {
+        let voters = if let RecordedStore::Found(record) = &self.store { Some(&record.voters) } else { None };
+        voters.into_iter().flatten()
     }
 }

@@ -17,6 +17,8 @@ record! {
         pub path_and_query: String,
         /// Headers in the order of arrival; names may repeat.
         pub headers: Vec<(String, Bytes)>,
+        /// The caller was identified as internal, so redirects may lead to the function's private paths.
+        pub is_internal: bool,
         /// The body, or a reference to its file.
         pub body: QueuedBody,
     }
@@ -45,7 +47,10 @@ record! {
 }
 
 /// The encoded form of a [`RequestPayload`] up to its body.
-pub struct PayloadHead(Writer);
+pub struct PayloadHead {
+    writer: Writer,
+    is_internal: bool,
+}
 
 impl PayloadHead {
     /// Encodes the request line and the headers.
@@ -58,12 +63,18 @@ impl PayloadHead {
             writer.text(name);
             writer.bytes(value);
         });
-        Self(writer)
+        Self { writer, is_internal: false }
+    }
+
+    /// Sets [`RequestPayload::is_internal`], which is false by default.
+    pub fn internal(self, is_internal: bool) -> Self {
+        Self { is_internal, ..self }
     }
 
     /// Appends the body and returns the encoded request.
     pub fn with_body(self, body: &QueuedBody) -> Bytes {
-        let Self(mut writer) = self;
+        let Self { mut writer, is_internal } = self;
+        writer.flag(is_internal);
         if let QueuedBody::Inline(bytes) = body {
             writer.0.reserve_exact(bytes.len() + 8);
         }

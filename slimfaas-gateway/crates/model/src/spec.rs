@@ -63,6 +63,12 @@ pub struct FunctionSpec {
 const BY_DEMAND_MAX: u32 = 10;
 
 impl FunctionSpec {
+    /// Returns whether any path is restricted to internal callers.
+    pub fn has_private_paths(&self) -> bool {
+        self.default_visibility == Visibility::Private
+            || self.path_rules.iter().any(|rule| rule.visibility == Visibility::Private)
+    }
+
     /// Returns whether the function scales by metrics.
     pub fn has_triggers(&self) -> bool {
         self.scale.as_ref().is_some_and(|scale| !scale.triggers.is_empty())
@@ -127,7 +133,7 @@ pub enum Dependency {
 /// Timeout and retries of one kind of call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallPolicy {
-    /// Maximum wait for the response headers.
+    /// Maximum wait for the response headers of a synchronous call, and for the whole response otherwise.
     pub http_timeout: Duration,
     /// The delay before each retry.
     pub retry_delays: Vec<Duration>,
@@ -145,7 +151,7 @@ impl CallPolicy {
         Self {
             http_timeout: Duration::from_secs(120),
             retry_delays: [2, 4, 8].map(Duration::from_secs).to_vec(),
-            retry_statuses: vec![500, 502, 503],
+            retry_statuses: vec![429, 500, 502, 503, 504],
         }
     }
 }

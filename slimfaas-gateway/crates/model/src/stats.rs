@@ -127,10 +127,12 @@ pub struct QueueDepths {
     pub succeeded: u64,
     /// Total attempts that failed.
     pub failed_attempts: u64,
+    /// Total dead letters deleted because of a limit on their number or size.
+    pub dead_evicted: u64,
 }
 
 /// The state of this gateway's Raft store.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreState {
     /// This gateway is the Raft leader.
     pub leads: bool,
@@ -152,6 +154,16 @@ pub struct StoreState {
     pub commands: u64,
     /// Seconds by which this gateway's clock is ahead of the log's time.
     pub clock_offset_secs: i64,
+    /// Every kind of problem, and whether the store has it.
+    pub problems: Vec<(&'static str, bool)>,
+    /// Cluster version; `None` while the store is closed.
+    pub version: Option<u32>,
+    /// Free bytes of the volume, if they were measured.
+    pub free_bytes: Option<u64>,
+    /// Bytes of all queued requests, including dead letters; `None` while the store is closed.
+    pub queued_bytes: Option<u64>,
+    /// Limit of `queued_bytes`; `None` while the store is closed.
+    pub quota_bytes: Option<u64>,
 }
 
 /// Statistics of the body files on this gateway.

@@ -7,9 +7,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use http::request;
 use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_runtime::resources::CONNECTION_BYTES;
 use tokio::task::AbortHandle;
 
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
@@ -18,6 +20,9 @@ use crate::timeouts::ConnectionActivity;
 /// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may arrive between a
 /// probe's connection and its request.
 const RESERVE: u64 = 64;
+
+/// Size in bytes of the largest head that the budget of its connection covers.
+pub(crate) const SMALL_HEAD_BYTES: usize = 16 << 10;
 
 /// The budget of one connection or request, released when dropped.
 pub(crate) type Admitted = Grant<(), BudgetHolder>;
@@ -54,11 +59,27 @@ impl Admission {
         })
     }
 
+    /// Admits a request's head. A large one counts as further connections: it is in memory as received and as sent.
+    pub(crate) fn head(&self, connection: &Admitted, head: &request::Parts) -> Result<Option<Admitted>, Exhausted> {
+        let bytes = head_bytes(head);
+        if bytes <= SMALL_HEAD_BYTES {
+            return Ok(None);
+        }
+        let amount = (2 * bytes as u64).div_ceil(CONNECTION_BYTES);
+        self.open.take(connection.client(), (), amount, Arc::clone(connection.holding())).map(Some)
+    }
+
     /// Admits a further concurrent request on a connection.
     pub(crate) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
         let holder = BudgetHolder { kind: HolderKind::Request, task: Mutex::new(HolderTask::Running(task)) };
         self.open.take(client, (), 1, Arc::new(holder))
     }
+}
+
+/// Returns the size of a request's target and headers in bytes.
+pub(crate) fn head_bytes(head: &request::Parts) -> usize {
+    let headers: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    headers + head.uri.path_and_query().map_or(0, |target| target.as_str().len())
 }
 
 /// A connection or request that holds budget. Revoking it aborts its task, which closes the connection or resets the

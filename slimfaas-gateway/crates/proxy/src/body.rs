@@ -9,6 +9,7 @@ use http_body_util::Full;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::mpsc;
 
+use crate::early_response;
 use crate::headers::prepare_response;
 use crate::outcome::{OpenOutcome, RequestOutcome};
 use crate::slot::Slot;
@@ -158,12 +159,13 @@ impl ResponseBody {
     }
 
     fn complete(&mut self) {
-        self.slot = None;
-        let Some(outcome) = self.outcome.take() else { return };
-        let now = outcome.complete();
-        if let Some(incoming) = self.incoming.take() {
-            incoming.release(now);
+        let (Some(slot), Some(outcome)) = (self.slot.take(), self.outcome.take()) else { return };
+        let Some(mut incoming) = self.incoming.take() else { return };
+        if incoming.expects_upload(outcome.status) {
+            return early_response::spawn_upload(incoming, slot, outcome);
         }
+        drop(slot);
+        incoming.release(outcome.complete());
     }
 
     fn is_end_stream(&self) -> bool {
@@ -176,9 +178,9 @@ impl ResponseBody {
 }
 
 impl Drop for ResponseBody {
-    /// hyper drops a body of known length after its last byte, without polling its end.
+    /// hyper drops a body of known length after its last byte, without polling its end, which HTTP/2 may send later.
     fn drop(&mut self) {
-        if self.outcome.is_some() && self.is_end_stream() {
+        if self.outcome.is_some() && (self.is_end_stream() || self.size_hint().exact() == Some(0)) {
             self.complete();
         }
     }

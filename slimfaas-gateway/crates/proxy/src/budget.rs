@@ -61,6 +61,8 @@ pub struct Budget<F, H> {
     accounts: Mutex<Accounts<F, H>>,
     /// Wakes a waiter when a grant is released.
     released: Notify,
+    /// Sum of the grants that wait to grow.
+    growing: AtomicU64,
     used: AtomicU64,
     refused: AtomicU64,
     revoked: AtomicU64,
@@ -72,7 +74,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
         let accounts = Mutex::new(Accounts { used: 0, clients: HashMap::new(), by_held: BTreeSet::new(), next: 0 });
         let zero = || AtomicU64::new(0);
         let (limit, released) = (AtomicU64::new(limit), Notify::new());
-        Arc::new(Self { limit, accounts, released, used: zero(), refused: zero(), revoked: zero() })
+        Arc::new(Self { limit, accounts, released, growing: zero(), used: zero(), refused: zero(), revoked: zero() })
     }
 
     /// Grants `amount` to a function of a client until the grant is dropped.
@@ -230,9 +232,15 @@ impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
         self.try_grow(by).inspect_err(|_exhausted| self.budget.count_refusal())
     }
 
-    /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released.
+    /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released. Does not wait
+    /// while waiting grants hold half of the budget: if all waited, none would be released.
     pub(crate) async fn grow_within(&mut self, by: u64, timeout: Duration) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
+        let others = budget.growing.fetch_add(self.amount, Ordering::Relaxed);
+        let _growing = Growing(&budget.growing, self.amount);
+        if others >= budget.limit() / 2 {
+            return self.grow(by);
+        }
         budget.within(timeout, || self.try_grow(by)).await
     }
 
@@ -282,6 +290,15 @@ impl<F: Clone + Eq + Hash, H: Holding> Drop for Grant<F, H> {
         self.budget.used.store(accounts.used, Ordering::Relaxed);
         drop(accounts);
         self.budget.released.notify_one();
+    }
+}
+
+/// Subtracts an amount from [`Budget::growing`] when dropped.
+struct Growing<'a>(&'a AtomicU64, u64);
+
+impl Drop for Growing<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Waker;
 
 use http::{HeaderMap, HeaderName, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, Verdict};
@@ -51,6 +52,8 @@ pub(crate) struct Connection {
     pub(crate) admitted: Admitted,
     /// HTTP/2 requests.
     pub(crate) streams: Streams,
+    /// Wakes the connection's task when an upload that outlived its response ends.
+    pub(crate) upload_waker: Cell<Option<Waker>>,
 }
 
 impl Connection {
@@ -80,6 +83,7 @@ impl Connection {
             wide_windows: Cell::new(Arc::clone(&core.gateway.h2_windows).try_acquire_owned().ok()),
             admitted,
             streams: Streams::default(),
+            upload_waker: Cell::default(),
         }
     }
 
@@ -171,7 +175,8 @@ impl Connection {
         Some(caller)
     }
 
-    async fn workload(&self) -> Caller {
+    /// Identifies the workload like `workload_now`, and waits if necessary.
+    pub(crate) async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
             gateway.stats.record_identity(IdentitySource::Kernel);

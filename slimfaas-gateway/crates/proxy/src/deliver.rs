@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::request;
+use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_telemetry::tracer::AttemptResult;
@@ -14,9 +17,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::{CONNECT_ATTEMPTS_MAX, Core};
 use crate::rejection::Rejection;
 use crate::request_body::RequestBody;
-use crate::slot;
 use crate::trace::{self, AttemptTrace};
-use crate::upstream::{self, ForwardFailure, Outbound};
+use crate::upstream::{ForwardFailure, Outbound};
+use crate::{exchange, slot, visibility};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and
 /// its timeout.
@@ -30,6 +33,8 @@ pub struct Delivery {
     pub head: request::Parts,
     /// The request body.
     pub body: Content,
+    /// The caller was internal, so redirects may lead to the function's private paths.
+    pub is_internal: bool,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
     /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the drain deadline.
@@ -42,7 +47,7 @@ pub enum Content {
     Whole(Bytes),
     /// A body in a file.
     File {
-        /// The open file, positioned at the start of the body.
+        /// The open file.
         file: std::fs::File,
         /// Length of the body in bytes.
         bytes: u64,
@@ -52,11 +57,11 @@ pub enum Content {
 /// The outcome of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivered {
-    /// The function responded with this status code.
-    Status(u16),
-    /// The function did not respond within the timeout.
+    /// The function sent a complete response.
+    Response(CompleteResponse),
+    /// The response did not end within the timeout.
     TimedOut,
-    /// The request was sent and got no response, for this reason.
+    /// The request was sent and got no complete response, for this reason.
     Failed(String),
     /// Nothing was sent: no slot was free, or no replica accepted a connection.
     Unsent,
@@ -80,7 +85,7 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
         };
         let (core, mut drain) = (std::rc::Rc::clone(&core), drain.clone());
         tokio::task::spawn_local(async move {
-            let Delivery { function, mut head, body, timeout, report } = delivery;
+            let Delivery { function, mut head, body, is_internal, timeout, report } = delivery;
             let mut trace = trace::begin_delivery(&core.gateway, &function, &mut head.headers);
             let body = match body {
                 Content::Whole(bytes) => RequestBody::of(bytes),
@@ -89,7 +94,7 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
             let outbound = Outbound::new(head, body);
             let delivered = tokio::select! {
                 biased; // a finished attempt counts
-                delivered = attempt(&core, &function, outbound, timeout, &mut trace) => delivered,
+                delivered = attempt(&core, &function, &outbound, is_internal, timeout, &mut trace) => delivered,
                 // Not the function's failure: without a report the attempt is repeated, and does not count.
                 () = drain.forced() => return,
             };
@@ -101,7 +106,7 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
 
 fn result_of(delivered: &Delivered) -> Option<AttemptResult> {
     match delivered {
-        Delivered::Status(status) => Some(AttemptResult::Status(*status)),
+        Delivered::Response(response) => Some(AttemptResult::Status(response.status)),
         Delivered::TimedOut => Some(AttemptResult::Failed("response-timeout")),
         Delivered::Failed(_) => Some(AttemptResult::Failed("response-failed")),
         Delivered::Unsent => None,
@@ -112,7 +117,8 @@ fn result_of(delivered: &Delivered) -> Option<AttemptResult> {
 async fn attempt(
     core: &Core,
     id: &FunctionId,
-    mut outbound: Box<Outbound>,
+    outbound: &Outbound,
+    is_internal: bool,
     timeout: Duration,
     trace: &mut AttemptTrace,
 ) -> Delivered {
@@ -131,16 +137,14 @@ async fn attempt(
         if let Some(trace) = trace {
             trace.sent_to(&slot.endpoint);
         }
-        let end = clock::now() + timeout;
-        match upstream::send(&core.pool, &slot.endpoint, outbound, timeout).await {
+        let may_call =
+            |path: &RequestPath<'_>| is_internal || visibility::of_path(&function.spec, path) == Visibility::Public;
+        match exchange::send(&core.pool, Some(id), &slot.endpoint, outbound, &may_call, timeout).await {
             Ok(response) => {
-                let status = response.status().as_u16();
-                // The status counts, even if the rest of the response does not arrive in time.
-                let _discarded = tokio::time::timeout_at(end, response.discard_body()).await;
                 function.live.note_call(Tick::of(clock::now()));
-                return Delivered::Status(status);
+                return Delivered::Response(response);
             }
-            Err(ForwardFailure::Unsent(back)) => outbound = back,
+            Err(ForwardFailure::Unsent(_)) => {}
             Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => return Delivered::TimedOut,
             Err(ForwardFailure::Final(rejection)) => return Delivered::Failed(rejection.name().to_owned()),
             Err(ForwardFailure::ClientGone) => return Delivered::Failed("failed to send the request body".to_owned()),

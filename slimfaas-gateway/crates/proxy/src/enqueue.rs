@@ -24,8 +24,8 @@ use crate::outcome::RequestOutcome;
 use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::{Callback, FunctionCall};
-use crate::trace;
 use crate::upstream::{self, ForwardFailure};
+use crate::{trace, visibility};
 
 /// Largest body in the log; larger ones are stored in files. A log entry delays those behind it, and the store limits
 /// its size, headers included.
@@ -98,6 +98,9 @@ pub(crate) async fn serve(
         Err(rejection) => return outcome.reject(rejection),
     };
     let client = connection.client(&head.headers);
+    // Identifying a caller may take milliseconds, and only matters for redirects to private paths.
+    let is_internal = function.spec.has_private_paths()
+        && visibility::is_internal(&connection.caller(&head).await, &function.id, &function.spec);
     upstream::prepare(&mut head, path_offset, connection.peer_header(), &[]);
     let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let (_context, traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name);
@@ -107,7 +110,7 @@ pub(crate) async fn serve(
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);
     let headers: Vec<_> = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let head = PayloadHead::new(head.method.as_str(), target, &headers);
+    let head = PayloadHead::new(head.method.as_str(), target, &headers).internal(is_internal);
     let request = Accepted { function, head, body: Bytes::new() };
     let stored = store(gateway, intake, client, request, declared, RequestBody::new(body, limits)).await;
     answer(stored, outcome)
@@ -138,6 +141,10 @@ pub(crate) fn answer(stored: Result<String, ForwardFailure>, mut outcome: Reques
             let id = HeaderValue::try_from(id).expect("an id is hexadecimal digits and dashes");
             response.headers_mut().insert(ELEMENT_ID, id);
             outcome.answer(response)
+        }
+        // Callers back off on 429, whereas a 503 may mean that the outcome is unknown.
+        Err(ForwardFailure::Final(Rejection::BuffersFull)) => {
+            outcome.reject(Rejection::QueueFull { limit: "memory for bodies" })
         }
         Err(failure) => outcome.fail(failure),
     }

@@ -37,8 +37,10 @@ use super::slot::Slot;
 use super::timeouts::{Client, ClientStream};
 use super::upstream::h1::{self, H1Body, H1Failure, H1Request, H1Upload, ResponseFault};
 use super::upstream::message::{BodyFraming, BodyPart, Malformed, ResponseHead, write_header};
+use super::upstream::response::FunctionBody;
 use super::upstream::{ForwardFailure, Offer, Pool};
-use super::{Forwarded, body_limits, cors, enqueue, forward, server_timing, trace, visibility};
+use super::{Forwarded, body_limits, cors, early_response, enqueue, forward, server_timing, trace, visibility};
+use crate::admission::SMALL_HEAD_BYTES;
 use crate::body::Body;
 use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
@@ -116,8 +118,9 @@ fn plan(
 ) -> Result<FastPathCall, BytesMut> {
     let gateway = &connection.core.gateway;
     let mut read = || {
-        let (request, head) =
-            FastPathRequest::read(&input, connection.peer_header(), gateway.limits.header_bytes, output)?;
+        // `serve_request` accounts for larger heads.
+        let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
+        let (request, head) = FastPathRequest::read(&input, connection.peer_header(), head_bytes, output)?;
         let function = admit(connection, &request)?;
         let is_served = if request.is_async {
             request.length <= LOGGED_BODY_BYTES_MAX as u64
@@ -253,7 +256,11 @@ async fn store(
     };
     let (_context, header) = trace::begin_send(&mut outcome.trace, &function.id.name);
     request.traceparent = header.or(request.traceparent.take());
-    let accepted = Accepted { function, head: request.payload_head(), body: Bytes::new() };
+    // As in `admit`, a page does not get the permissions of the workload whose browser shows it.
+    let is_internal = function.spec.has_private_paths()
+        && request.origin.is_none()
+        && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
+    let accepted = Accepted { function, head: request.payload_head().internal(is_internal), body: Bytes::new() };
     let sender = connection.client_behind(|| request.forwarded_for());
     let stored = enqueue::store(gateway, intake, sender, accepted, Some(request.length), body).await;
     enqueue::answer(stored, outcome)
@@ -351,6 +358,14 @@ async fn relay(client: &Client, mut output: BytesMut, mut body: H1Body, slot: Sl
     }
     if in_chunks {
         output.extend_from_slice(b"0\r\n\r\n");
+    }
+    if body.expects_upload(outcome.status) {
+        if write_beside_upload(client, &mut output, &mut body).await.is_err() {
+            return false;
+        }
+        // Boxed to keep the future of other calls small.
+        Box::pin(early_response::finish_upload(FunctionBody::Http1(body), slot, outcome)).await;
+        return true;
     }
     // Others need not wait for a slow client.
     drop(slot);

@@ -26,7 +26,7 @@ pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need no lookup.
 #[derive(Clone, Copy, Default)]

@@ -5,8 +5,10 @@
 //! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and [`budget`].
 //! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`], [`upstream`].
 //!    Each stage can end the request with a [`rejection`]; `outcome` logs and counts it.
+//!    `early_response` finishes an upload that outlives its response.
 //! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
 //! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
+//!    Both send through `exchange`, which reads whole responses and follows a `redirect` within the function.
 //! 5. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
 //!
 //! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
@@ -18,8 +20,10 @@ pub mod budget;
 mod caller;
 mod cors;
 pub mod deliver;
+mod early_response;
 pub mod enqueue;
 pub mod events;
+mod exchange;
 pub mod fast_path;
 pub mod headers;
 mod io;
@@ -29,6 +33,7 @@ pub mod own;
 pub mod pages;
 pub mod port_guard;
 pub mod publish;
+mod redirect;
 pub mod rejection;
 pub mod request_body;
 mod respond;
@@ -105,7 +110,7 @@ pub struct Gateway {
     pub guarded_port: Option<(u16, Box<dyn PortGuard>)>,
     /// Size limits and timeouts of requests and connections.
     pub limits: Limits,
-    /// Permits for HTTP/2 connections with wide windows: [`listener::H2_WIDE_WINDOWS`].
+    /// Permits for HTTP/2 connections with wide windows.
     pub h2_windows: Arc<Semaphore>,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
@@ -164,13 +169,15 @@ pub(crate) async fn serve_request(
     if let Some(guard) = guard {
         route = guard.authorize(&gateway.pages, &mut head, route);
     }
-    // Own routes admit themselves, because health probes are exempt.
-    if !matches!(route, Ok(Route::Own) | Err(_))
-        && let Err(rejection) = connection.admit(stream.as_deref())
-    {
-        route = Err(rejection);
-    }
     let is_async = matches!(route, Ok(Route::Async(_)));
+    let too_many = || if is_async { Rejection::TooManyAsyncConnections } else { Rejection::TooManyConnections };
+    // Own routes admit themselves, because health probes are exempt.
+    if !matches!(route, Ok(Route::Own) | Err(_)) && connection.admit(stream.as_deref()).is_err() {
+        route = Err(too_many());
+    }
+    let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
+        return outcome.reject(too_many());
+    };
     let mut response = match route {
         Ok(Route::Function(call) | Route::Async(call)) => {
             serve_call(&connection, call, is_async, head, body, outcome).await
@@ -187,7 +194,9 @@ pub(crate) async fn serve_request(
     if let Some(guard) = guard {
         guard.protect(response.headers_mut());
     }
-    if is_http1 && connection.is_last() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
+    let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
+    if is_http1 && (is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if let Some(stream) = stream {

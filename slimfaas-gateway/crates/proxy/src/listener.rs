@@ -34,9 +34,8 @@ use crate::timeouts::{ClientStream, ClientTimeouts, ConnectionActivity, Response
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
 const H2_CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// Number of HTTP/2 connections with full-size windows: together 32 MiB. Further connections get a sixteenth, which
-/// matches what an HTTP/1.1 connection may buffer.
-pub const H2_WIDE_WINDOWS: usize = 32;
+/// Divisor of the windows of connections without a permit of [`Gateway::h2_windows`]. The result matches what an
+/// HTTP/1.1 connection may buffer.
 const H2_NARROWER: u32 = 16;
 
 /// Bytes of an HTTP/2 response that are buffered for a slow client, besides the last piece. This fills one frame.

@@ -23,15 +23,15 @@ const CLIENT_GONE: u16 = 499;
 /// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the connection: hyper
 /// drops a request's future for no other reason.
 pub(crate) struct RequestOutcome {
-    connection: Rc<Connection>,
-    function: Option<Arc<Function>>,
+    pub(crate) connection: Rc<Connection>,
+    pub(crate) function: Option<Arc<Function>>,
     method: Method,
     is_http2: bool,
     /// The path, kept only for the access log or a trace. It excludes the query, which may contain a token.
     path: Option<Box<str>>,
     pub(crate) started: Instant,
     pub(crate) trace: Trace,
-    status: u16,
+    pub(crate) status: u16,
     settled: bool,
 }
 

@@ -20,6 +20,7 @@ use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock;
+use slimfaas_runtime::resources::ProcessBudget;
 use slimfaas_table::view::{Endpoint, Function, View};
 use slimfaas_telemetry::events::EventStats;
 use slimfaas_telemetry::tracer::TRACEPARENT;
@@ -28,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use self::delivery::PublishedEvent;
 use self::report::DeliveryReport;
 use super::body_limits;
+use crate::admission;
 use crate::body::Body;
 use crate::budget::body::{Buffer, Purpose};
 use crate::caller::Connection;
@@ -49,8 +51,16 @@ const DIR: &str = "events";
 /// Directory for event bodies if there is no store: this prefix and the process id, in the temporary directory.
 const TEMPORARY_DIR: &str = "slimfaas-events-";
 
+/// Errors of a full or hanging disk, which must not prevent the start.
+const DISK_FAULTS: [io::ErrorKind; 3] =
+    [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded, io::ErrorKind::TimedOut];
+
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
 const CHECKS_AT_ONCE: usize = 4;
+
+/// Memory of one delivery in bytes, without the event's head and body, and of one that streams a file.
+const DELIVERY_BYTES: usize = 4 << 10;
+const FILE_DELIVERY_BYTES: usize = 128 << 10;
 
 /// Limits, counters and body files of event delivery, shared by all cores.
 pub struct Events {
@@ -59,6 +69,9 @@ pub struct Events {
     external: Vec<ExternalTarget>,
     own_namespace: Arc<str>,
     at_once: Arc<Semaphore>,
+    /// A permit for each of the `memory_kib` that events in delivery may take.
+    memory: Arc<Semaphore>,
+    memory_kib: u32,
     sending: Semaphore,
     checking: Semaphore,
     limits: EventLimits,
@@ -80,12 +93,12 @@ pub struct EventsError {
 }
 
 impl Events {
-    /// Prepares an empty directory for large event bodies.
+    /// Prepares an empty directory for large event bodies, which leave `disk_reserve` bytes of its disk free.
     ///
     /// # Errors
     ///
     /// Fails if the store's directory is configured but not writable.
-    pub fn open(config: &Config) -> Result<Self, EventsError> {
+    pub fn open(config: &Config, budget: &ProcessBudget, disk_reserve: u64) -> Result<Self, EventsError> {
         let dir = match &config.store_directory {
             Some(store) => store.join(DIR),
             None => {
@@ -96,10 +109,20 @@ impl Events {
                 dir
             }
         };
-        let limits = SpoolLimits { file_bytes: config.events.file_bytes, disk_reserve: config.queue.disk_reserve };
-        let (spool, made) = Spool::open(dir.clone(), limits);
+        let mut limits = config.events;
+        limits.body_bytes = limits.body_bytes.min(config.limits.body_bytes);
+        if limits.file_bytes.is_none() && config.store_directory.is_some() {
+            limits.file_bytes = Some(budget.event_files);
+            // A client may use half of the files' budget, so no retry of a larger body could succeed.
+            limits.body_bytes = limits.body_bytes.min((budget.event_files / 2).max(limits.memory_bytes as u64));
+        }
+        let memory_kib = u32::try_from(budget.event_memory >> 10).unwrap_or(u32::MAX);
+        let (spool, made) = Spool::open(dir.clone(), SpoolLimits { file_bytes: limits.file_bytes, disk_reserve });
         match (made, &config.store_directory) {
             (Ok(()), _) => {}
+            (Err(error), _) if DISK_FAULTS.contains(&error.kind()) => {
+                tracing::warn!(%error, ?dir, "rejecting large events while the volume is full or hangs");
+            }
             (Err(source), Some(_store)) => return Err(EventsError { dir, source }),
             (Err(error), None) => {
                 // Small events need no file.
@@ -115,7 +138,9 @@ impl Events {
             at_once: Arc::new(Semaphore::new(config.events.at_once.min(Semaphore::MAX_PERMITS))),
             sending: Semaphore::new(config.events.deliveries.min(Semaphore::MAX_PERMITS)),
             checking: Semaphore::new(CHECKS_AT_ONCE),
-            limits: EventLimits { body_bytes: config.events.body_bytes.min(config.limits.body_bytes), ..config.events },
+            memory: Arc::new(Semaphore::new(memory_kib as usize)),
+            memory_kib,
+            limits,
         })
     }
 
@@ -135,7 +160,26 @@ impl Events {
         let Ok(permit) = permit else { return Err(Rejection::EventsFull { limit: "events at once" }) };
         let stats = Arc::clone(&self.stats);
         stats.publishing.fetch_add(1, Ordering::Relaxed);
-        Ok(Publishing { stats, _permit: permit })
+        Ok(Publishing { stats, _permit: permit, _memory: None })
+    }
+
+    /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is delivered alone.
+    fn reserve(
+        &self,
+        head: &request::Parts,
+        payload: &Payload,
+        to: &Subscribers,
+    ) -> Result<OwnedSemaphorePermit, Rejection> {
+        let replicas: usize = to.functions.iter().map(|function| function.endpoints.len().max(1)).sum();
+        let (body, delivery) = match payload {
+            Payload::Memory(body) => (body.len(), DELIVERY_BYTES),
+            Payload::File(_) => (0, FILE_DELIVERY_BYTES),
+        };
+        let head = admission::head_bytes(head);
+        let bytes = head + body + (replicas + to.external.len()) * (head + delivery);
+        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).min(self.memory_kib);
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(kib);
+        permit.map_err(|_exhausted| Rejection::EventsFull { limit: "memory for events" })
     }
 
     /// The subscribers that this caller may publish the event to.
@@ -179,6 +223,8 @@ impl ExternalTarget {
 struct Publishing {
     stats: Arc<EventStats>,
     _permit: OwnedSemaphorePermit,
+    /// Reserved once the subscribers are known.
+    _memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for Publishing {
@@ -247,7 +293,7 @@ async fn publish(
     let arrival = Arc::clone(buffer.arrival());
     let payload = arrival.unless_revoked(buffer_body(events, RequestBody::new(body, limits), buffer)).await??;
     // After the body is complete, so that slow publishers do not use up the limit.
-    let publishing = events.begin()?;
+    let mut publishing = events.begin()?;
     let found = if is_structured { check_structured(events, mode, &payload).await? } else { EventTypes::default() };
     let name = match named {
         Some(name) => name,
@@ -255,6 +301,7 @@ async fn publish(
     };
     // Looked up again, since the body may have taken long.
     let subscribers = events.subscribers(&gateway.table.view(), &caller, &name, &path).or_not_found()?;
+    publishing._memory = Some(events.reserve(&head, &payload, &subscribers)?);
 
     let preferences = Preferences::of(&head.headers);
     upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
@@ -265,7 +312,9 @@ async fn publish(
     if let Some(value) = traceparent {
         head.headers.insert(TRACEPARENT, value);
     }
-    let event = PublishedEvent { name: shown, sender, head, payload, began, counts, _publishing: publishing };
+    let publisher = caller.clone();
+    let event =
+        PublishedEvent { name: shown, publisher, sender, head, payload, began, counts, _publishing: publishing };
     let event = Rc::new(event);
     let mut reports = fan_out(connection, &event, subscribers);
     trace::end_send(trace, None);
@@ -343,7 +392,7 @@ async fn buffer_body(events: &Events, body: RequestBody, mut buffer: Buffer) -> 
         buffer.arrival().received(data.len());
         writer.write(data).await.map_err(Rejection::from)?;
     }
-    Ok(Payload::File(writer.finish().await.map_err(Rejection::from)?))
+    Ok(Payload::File(writer.finish()))
 }
 
 /// Parses a structured body; a file on a blocking thread.

@@ -43,6 +43,8 @@ pub enum Rejection {
     BodyTooSlow,
     /// The limit of connections and requests is reached, and no other client holds more.
     TooManyConnections,
+    /// An asynchronous call exceeds that limit. Unlike a 503, its 429 tells the caller that nothing was stored.
+    TooManyAsyncConnections,
     /// Too many requests are waiting for the function.
     TooManyWaiting {
         /// Maximum number of waiting requests per function.
@@ -76,8 +78,10 @@ pub enum Rejection {
     },
     /// The disk for queued requests is nearly full, on this node or on too many others.
     StorageFull,
-    /// The store has no quorum, or this gateway has no store.
+    /// The store has no quorum, has a problem on this gateway, or is not configured.
     QueueUnavailable,
+    /// The cluster did not provide the log of a replica or a run.
+    LogUnavailable,
     /// Another gateway runs and cannot be reached: it may have a store of its own.
     GatewayUnreached,
     /// The function was deleted while the request waited.
@@ -135,6 +139,7 @@ impl Rejection {
             Self::BodyTooSlow => ("body-too-slow", StatusCode::REQUEST_TIMEOUT, Client, None),
             // On the client's side, so that it is not logged as a warning: attackers could fill the log.
             Self::TooManyConnections => ("too-many-connections", UNAVAILABLE, Client, Some(1)),
+            Self::TooManyAsyncConnections => ("too-many-connections", StatusCode::TOO_MANY_REQUESTS, Client, Some(1)),
             Self::TooManyWaiting { .. } => ("too-many-waiting", UNAVAILABLE, Gateway, Some(5)),
             Self::WakeTimeout { .. } => ("wake-timeout", UNAVAILABLE, Gateway, Some(5)),
             Self::SlotTimeout { .. } => ("slot-timeout", UNAVAILABLE, Gateway, Some(5)),
@@ -147,6 +152,7 @@ impl Rejection {
             Self::EventsFull { .. } => ("events-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(1)),
             Self::StorageFull => ("storage-full", StatusCode::INSUFFICIENT_STORAGE, Gateway, Some(30)),
             Self::QueueUnavailable => ("queue-unavailable", UNAVAILABLE, Gateway, Some(1)),
+            Self::LogUnavailable => ("log-unavailable", UNAVAILABLE, Gateway, Some(1)),
             Self::GatewayUnreached => ("gateway-unreached", UNAVAILABLE, Gateway, Some(1)),
             Self::FunctionRemoved => ("function-removed", UNAVAILABLE, Gateway, Some(1)),
             Self::TooManyViewers { .. } => ("too-many-viewers", StatusCode::TOO_MANY_REQUESTS, Client, Some(5)),
@@ -187,7 +193,9 @@ impl Rejection {
             Self::TargetTooLong => "the path and query are too long for this function".to_owned(),
             Self::BodyTooLarge { limit } => format!("the request's body is larger than {limit} bytes"),
             Self::BodyTooSlow => "the request's body arrives too slowly".to_owned(),
-            Self::TooManyConnections => "the gateway has reached its limit of connections and requests".to_owned(),
+            Self::TooManyConnections | Self::TooManyAsyncConnections => {
+                "the gateway has reached its limit of connections and requests".to_owned()
+            }
             Self::TooManyWaiting { limit } => format!("{limit} requests are already waiting for this function"),
             Self::WakeTimeout { after } => format!("the function did not become ready within {after:?}"),
             Self::SlotTimeout { after } => {
@@ -197,8 +205,11 @@ impl Rejection {
             Self::InvalidEvent(reason) | Self::UnsupportedEventFormat(reason) => reason.to_string(),
             Self::EventsFull { limit } => format!("too many events are being delivered already: the limit is {limit}"),
             Self::BuffersFull => "the memory for request bodies is in use, and this client holds most of it".to_owned(),
-            Self::StorageFull => "the disk for queued requests is nearly full".to_owned(),
-            Self::QueueUnavailable => "requests cannot be stored: no majority of the gateways is up, or this one has no store".to_owned(),
+            Self::StorageFull => "the disk is full or nearly full: run `slimfaas store status`".to_owned(),
+            Self::QueueUnavailable => {
+                "the store is unavailable or not configured: run `slimfaas store status` for the reason".to_owned()
+            }
+            Self::LogUnavailable => "failed to read the log: the gateway's own log has the reason".to_owned(),
             Self::GatewayUnreached => {
                 "requests cannot be stored: another gateway runs, and this one cannot reach it".to_owned()
             }

@@ -2,16 +2,18 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use slimfaas_runtime::clock::{self, Instant};
-use tokio::io::{AsyncRead as _, ReadBuf};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio::time::Sleep;
 
 use crate::budget::Exhausted;
@@ -124,6 +126,9 @@ pub enum BodyFault {
     /// Reading the body file failed.
     #[error("failed to read the stored body")]
     Stored(#[source] io::Error),
+    /// The call ended before its HTTP/2 upload.
+    #[error("the upload was cancelled")]
+    Cancelled,
 }
 
 impl BodyFault {
@@ -138,13 +143,16 @@ impl BodyFault {
             Self::TooLarge(limit) => Some(Rejection::BodyTooLarge { limit: *limit }),
             Self::TooSlow => Some(Rejection::BodyTooSlow),
             Self::NoMemory(_) => Some(Rejection::BuffersFull),
-            Self::Client(_) | Self::Short | Self::Stored(_) => None,
+            Self::Client(_) | Self::Short | Self::Stored(_) | Self::Cancelled => None,
         }
     }
 }
 
-/// A cell for the [`BodyFault::rejection`] of a failed body, since hyper's HTTP/2 client does not return the cause.
-pub(crate) type FaultNote = Arc<OnceLock<Option<Rejection>>>;
+/// Follows an upload that hyper's HTTP/2 client runs in a task of its own, and whose end it does not report.
+///
+/// Receives the [`BodyFault::rejection`] of a failed body, and closes without a value once the body was sent or the
+/// server has reset the stream. Dropping it cancels the upload at its next frame.
+pub(crate) type UploadNote = oneshot::Receiver<Option<Rejection>>;
 
 /// Limits of one request's body.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +175,8 @@ pub(crate) struct RequestBody {
     read: u64,
     /// Time spent waiting for the client; `None` until the first wait.
     wait: Option<BodyWait>,
-    note: Option<FaultNote>,
+    /// The sender of an [`UploadNote`].
+    note: Option<oneshot::Sender<Option<Rejection>>>,
 }
 
 /// Time that the gateway has waited for the client. Time spent waiting for the function does not count.
@@ -189,9 +198,10 @@ impl RequestBody {
         Self { incoming: None, stored: None, ahead: bytes, trailers: None, limits, read: 0, wait: None, note: None }
     }
 
-    /// A body in a file, from its current position.
+    /// A body that consists of the first `bytes` of a file.
     pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
-        Self { stored: Some(Box::new(StoredFile::new(file, bytes))), ..Self::of(Bytes::new()) }
+        let stored = StoredFile { file: Arc::new(file), offset: 0, left: bytes, reading: None };
+        Self { stored: Some(Box::new(stored)), ..Self::of(Bytes::new()) }
     }
 
     /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was buffered.
@@ -221,9 +231,16 @@ impl RequestBody {
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
-    /// Returns the cell that receives the body's fault, if any.
-    pub(crate) fn note(&mut self) -> FaultNote {
-        Arc::clone(self.note.get_or_insert_default())
+    /// Starts following the upload of this body.
+    pub(crate) fn note(&mut self) -> UploadNote {
+        let (sender, note) = oneshot::channel();
+        self.note = Some(sender);
+        note
+    }
+
+    /// Detaches an unsent body from its [`UploadNote`].
+    pub(crate) fn without_note(self) -> Self {
+        Self { note: None, ..self }
     }
 
     /// Buffers up to `limit` bytes. True: this is the whole body, and `again` can copy it.
@@ -262,11 +279,12 @@ impl RequestBody {
         Ok(self.incoming.is_none())
     }
 
-    /// Copies a body that is empty or completely buffered.
+    /// Copies a body that is empty, completely buffered, or in a file.
     pub(crate) fn again(&self) -> Self {
-        let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream) && self.stored.is_none();
+        let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
         debug_assert!(is_whole, "only a whole body can be copied");
-        Self::of(self.ahead.clone())
+        let copy = |stored: &StoredFile| StoredFile { file: Arc::clone(&stored.file), reading: None, ..*stored };
+        Self { stored: self.stored.as_deref().map(copy).map(Box::new), ..Self::of(self.ahead.clone()) }
     }
 
     /// Resolves when the body has been slower than the limit for longer than the grace period.
@@ -322,38 +340,33 @@ impl RequestBody {
     }
 }
 
-/// The unread rest of a body in a file.
+/// The unread rest of a body in a file. Reads are positional, so that copies can share the descriptor.
 struct StoredFile {
-    file: tokio::fs::File,
+    file: Arc<std::fs::File>,
+    offset: u64,
     left: u64,
-    buffer: Vec<u8>,
+    reading: Option<JoinHandle<io::Result<Bytes>>>,
 }
 
 /// Bytes per read of a body file; small enough for a thousand concurrent deliveries.
 const READ_BYTES: usize = 64 << 10;
 
 impl StoredFile {
-    fn new(file: std::fs::File, left: u64) -> Self {
-        let mut file = tokio::fs::File::from_std(file);
-        file.set_max_buf_size(READ_BYTES);
-        Self { file, left, buffer: Vec::new() }
-    }
-
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         let wanted = usize::try_from(self.left).unwrap_or(READ_BYTES).min(READ_BYTES);
         if wanted == 0 {
             return Poll::Ready(None);
         }
-        self.buffer.resize(wanted, 0);
-        let mut buffer = ReadBuf::new(&mut self.buffer);
-        ready!(Pin::new(&mut self.file).poll_read(cx, &mut buffer))?;
-        let read = buffer.filled().len();
-        if read == 0 {
-            return Poll::Ready(Some(Err(io::ErrorKind::UnexpectedEof.into())));
-        }
-        self.left -= read as u64;
-        self.buffer.truncate(read);
-        Poll::Ready(Some(Ok(std::mem::take(&mut self.buffer).into())))
+        let reading = self.reading.get_or_insert_with(|| {
+            let (file, offset, mut data) = (Arc::clone(&self.file), self.offset, vec![0; wanted]);
+            tokio::task::spawn_blocking(move || file.read_exact_at(&mut data, offset).map(|()| Bytes::from(data)))
+        });
+        let read = ready!(Pin::new(reading).poll(cx));
+        self.reading = None;
+        let data = read.map_err(io::Error::other)??;
+        self.offset += data.len() as u64;
+        self.left -= data.len() as u64;
+        Poll::Ready(Some(Ok(data)))
     }
 }
 
@@ -369,9 +382,14 @@ impl HttpBody for RequestBody {
         if let Some(trailers) = this.trailers.take() {
             return Poll::Ready(Some(Ok(trailers)));
         }
+        if this.note.as_ref().is_some_and(oneshot::Sender::is_closed) {
+            return Poll::Ready(Some(Err(BodyFault::Cancelled)));
+        }
         let frame = this.poll_incoming(cx);
-        if let (Poll::Ready(Some(Err(fault))), Some(note)) = (&frame, &this.note) {
-            note.get_or_init(|| fault.rejection());
+        if let Poll::Ready(Some(Err(fault))) = &frame
+            && let Some(note) = this.note.take()
+        {
+            let _received = note.send(fault.rejection()).is_ok();
         }
         frame
     }
@@ -397,7 +415,7 @@ impl HttpBody for RequestBody {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Seek as _, Write as _};
+    use std::io::Write as _;
 
     use http_body_util::BodyExt as _;
 
@@ -406,7 +424,6 @@ mod tests {
     fn file(bytes: &[u8]) -> std::fs::File {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
-        file.rewind().unwrap();
         file
     }
 
@@ -415,6 +432,7 @@ mod tests {
         let bytes = vec![7; 3 * READ_BYTES + 1];
         let body = RequestBody::stored(file(&bytes), bytes.len() as u64);
         assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(bytes.len() as u64), false));
+        assert_eq!(body.again().collect().await.unwrap().to_bytes(), bytes);
         assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
         assert!(RequestBody::stored(file(b""), 0).is_end_stream());
     }

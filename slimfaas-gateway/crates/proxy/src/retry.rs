@@ -5,8 +5,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use slimfaas_runtime::clock::Tick;
+use slimfaas_model::delivery::{self, ResponseClass};
+use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_table::view::Function;
 
 use crate::budget::body::Purpose;
@@ -17,6 +19,9 @@ use crate::{Core, Forwarded, forward};
 
 /// Largest body that is buffered for retries.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024;
+
+/// Longest `Retry-After` for which a client is kept waiting. With a longer one the client gets the response.
+const CLIENT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Forwards the request, and retries after each delay of the policy while attempts fail.
 pub(crate) async fn forward_with_retries(
@@ -60,22 +65,28 @@ async fn attempts(
     for delay in &policy.retry_delays {
         let attempt = outbound.again();
         let result = forward(core, Arc::clone(&function), attempt, now, trace).await;
-        if !failed(&result, &policy.retry_statuses) {
-            return result;
-        }
+        let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else { return result };
         // Releases the slot and the connection before the wait.
         drop(result);
         core.gateway.stats.retries.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(*delay).await;
+        tokio::time::sleep(delay).await;
     }
     forward(core, function, outbound, now, trace).await
 }
 
-fn failed(result: &Result<Forwarded, ForwardFailure>, statuses: &[u16]) -> bool {
+/// Returns the delay before the next attempt, which is at least the policy's `delay`; `None` if `result` is final.
+fn retry_delay(result: &Result<Forwarded, ForwardFailure>, statuses: &[u16], delay: Duration) -> Option<Duration> {
     match result {
-        Ok(forwarded) => statuses.contains(&forwarded.response.status().as_u16()),
-        Err(ForwardFailure::Unsent(_)) => true,
-        Err(ForwardFailure::Final(rejection)) => rejection.side() == Side::Function,
-        Err(ForwardFailure::ClientGone) => false,
+        Ok(forwarded) => {
+            let head = &forwarded.response.response;
+            if delivery::classify(head.status().as_u16(), statuses) != ResponseClass::TransientFailure {
+                return None;
+            }
+            let retry_after = delivery::retry_after(head.headers(), clock::utc().into());
+            (retry_after <= delay.max(CLIENT_WAIT_MAX)).then_some(delay.max(retry_after))
+        }
+        Err(ForwardFailure::Unsent(_)) => Some(delay),
+        Err(ForwardFailure::Final(rejection)) => (rejection.side() == Side::Function).then_some(delay),
+        Err(ForwardFailure::ClientGone) => None,
     }
 }

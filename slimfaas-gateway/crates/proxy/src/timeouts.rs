@@ -118,6 +118,10 @@ impl ConnectionActivity {
         self.is_body_unread.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn is_body_unread(&self) -> bool {
+        self.is_body_unread.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn request_ended(&self, now: Tick, is_http2: bool) {
         if self.running.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.enter(now, if is_http2 { IDLE_HTTP2 } else { IDLE });
@@ -373,7 +377,7 @@ impl Write for ClientStream {
         let this = &mut *self;
         if this.linger.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
-            if !this.activity.is_body_unread.load(Ordering::Relaxed) {
+            if !this.activity.is_body_unread() {
                 return Poll::Ready(Ok(()));
             }
         }

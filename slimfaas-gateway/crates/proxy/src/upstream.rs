@@ -50,10 +50,9 @@ pub(crate) struct Outbound {
     body: RequestBody,
     /// The target without the endpoint's base path.
     inner: Option<Uri>,
+    /// The target comes from a redirect, and already includes the endpoint's base path.
+    is_redirected: bool,
 }
-
-/// Largest response body that is read only to reuse the connection. Beyond it a new connection is cheaper.
-const DISCARDED_BYTES_MAX: u64 = 256 * 1024;
 
 /// The reason why a request got no response.
 pub(crate) enum ForwardFailure<R = Box<Outbound>> {
@@ -81,11 +80,13 @@ impl UpstreamResponse {
         self.response.status()
     }
 
-    /// Reads and drops the body, so that the connection can be reused.
-    pub(crate) async fn discard_body(self) {
+    /// Reads and drops the whole body, finishes the upload, and returns the head. Closing the connection instead would
+    /// cancel the handler.
+    pub(crate) async fn discard_body(self) -> Result<Response<()>, ResponseFault> {
         if let UpstreamBody::Function(body) = self.body {
-            response::discard(body, DISCARDED_BYTES_MAX).await;
+            response::discard(body, self.response.status().as_u16()).await?;
         }
+        Ok(self.response)
     }
 }
 
@@ -127,7 +128,7 @@ impl Offer for Box<Outbound> {
     }
 
     async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
-        if let Some(base) = &endpoint.base_path {
+        if let Some(base) = endpoint.base_path.as_ref().filter(|_| !self.is_redirected) {
             // The target without a base path is kept for the next endpoint.
             let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
             match headers::below(base, inner) {
@@ -254,7 +255,11 @@ fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
 impl Outbound {
     /// Creates a request, boxed because it is moved through several futures that would each reserve space for it.
     pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
-        Box::new(Self { head, body, inner: None })
+        Box::new(Self { head, body, inner: None, is_redirected: false })
+    }
+
+    pub(crate) fn head(&self) -> &request::Parts {
+        &self.head
     }
 
     pub(crate) fn wants_upgrade(&self) -> bool {
@@ -272,7 +277,15 @@ impl Outbound {
 
     /// Copies a request that is buffered or repeatable.
     pub(crate) fn again(&self) -> Box<Self> {
-        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner: self.inner.clone() })
+        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner: self.inner.clone(), ..*self })
+    }
+
+    /// Copies the request like `again`, for a `target` that includes the endpoint's base path.
+    pub(crate) fn redirected(&self, target: Uri) -> Box<Self> {
+        let mut copy = self.again();
+        copy.head.uri = target;
+        copy.is_redirected = true;
+        copy
     }
 
     /// The request for hyper, and what `from_request` needs if hyper returns it.
@@ -283,7 +296,7 @@ impl Outbound {
     /// Rebuilds a request that hyper returned unsent.
     fn from_request(request: Request<RequestBody>, inner: Option<Uri>) -> Box<Self> {
         let (head, body) = request.into_parts();
-        Box::new(Self { head, body, inner })
+        Box::new(Self { head, body: body.without_note(), inner, is_redirected: false })
     }
 }
 

@@ -219,6 +219,17 @@ mod tests {
         assert_eq!(arrival.priority(7), Priority::Pinned);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn growing_bodies_do_not_deadlock() {
+        let memory = BodyMemory::new(2 * FIRST_BYTES);
+        let first = memory.buffer(CLIENT, call()).await.unwrap();
+        let second = memory.buffer(CLIENT, call()).await.unwrap();
+        let grow = |mut buffer: Buffer| async move { buffer.reserve(2 * FIRST_BYTES).await.is_ok() };
+        let began = clock::now();
+        assert_eq!(futures::future::join(grow(first), grow(second)).await, (true, false));
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
+
     #[tokio::test]
     async fn a_buffer_accounts_for_what_has_arrived() {
         let memory = BodyMemory::new(10 * FIRST_BYTES);

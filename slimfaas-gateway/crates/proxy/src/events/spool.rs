@@ -2,15 +2,16 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::fs::FlockOperation;
 use slimfaas_model::stats::BudgetState;
-use tokio::io::AsyncWriteExt as _;
+use tokio::sync::Semaphore;
 
 use crate::budget::Budget;
 use crate::budget::body::{BodyBudget, BodyGrant, Buffer};
@@ -21,7 +22,14 @@ const ROOM_CHECK_BYTES: u64 = 4 << 20;
 /// The default limit of all files.
 const FILE_BYTES_MAX: u64 = 2 << 30;
 
-const WRITE_BYTES: usize = 64 << 10;
+/// Maximum number of threads that wait for the disk. Name lookups for synchronous calls need the same pools.
+const THREADS_MAX: usize = 16;
+
+/// Maximum wait for one write, as the disk may hang.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum wait for the directory at startup and at exit.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SpoolLimits {
@@ -40,6 +48,8 @@ pub(crate) struct Spool {
     /// Budget of bytes in files, including unfinished ones.
     budget: Arc<BodyBudget>,
     next: AtomicU64,
+    /// Permits for blocking threads, which a hanging disk does not give back.
+    threads: Arc<Semaphore>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -53,9 +63,9 @@ pub(crate) enum SpoolError {
 }
 
 impl Spool {
-    /// Creates an empty directory with mode 0700. If that fails, the spool rejects all bodies.
+    /// Creates an empty directory with mode 0700. If that fails, each body tries to create it again.
     pub(crate) fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
-        let (lock, made) = match prepare(&dir) {
+        let (lock, made) = match unless_hanging(&dir, prepare) {
             Ok(lock) => (Some(lock), Ok(())),
             Err(error) => (None, Err(error)),
         };
@@ -64,7 +74,8 @@ impl Spool {
             Some((disk.f_blocks.saturating_mul(disk.f_frsize) / 2).min(FILE_BYTES_MAX))
         });
         let budget = Budget::new(file_bytes.unwrap_or(0));
-        (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0) }, made)
+        let threads = Arc::new(Semaphore::new(THREADS_MAX));
+        (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0), threads }, made)
     }
 
     pub(crate) fn state(&self) -> BudgetState {
@@ -73,20 +84,50 @@ impl Spool {
 
     /// Creates a file for the body with this buffer.
     pub(crate) async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
-        self.check_room()?;
         let grant = buffer.share_of(&self.budget, 0).map_err(|full| SpoolError::Full(full.limit))?;
         let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
-        let path = self.dir.join(name);
-        let mut file = tokio::fs::File::create_new(&path).await.map_err(SpoolError::Disk)?;
-        file.set_max_buf_size(WRITE_BYTES);
-        Ok(SpoolWriter { spool: self, file, stored: SpoolFile { path, grant: Some(grant), bytes: 0 } })
+        let (dir, path) = (self.dir.clone(), self.dir.join(name));
+        let (threads, reserve) = (Arc::clone(&self.threads), self.disk_reserve);
+        let create = move || {
+            let file = create_dir(&dir).and_then(|()| File::create_new(&path)).map_err(SpoolError::Disk)?;
+            let stored = SpoolFile { path, file: Arc::new(file), grant: Some(grant), bytes: 0, threads };
+            check_room(&stored.file, reserve).map(|()| stored)
+        };
+        Ok(SpoolWriter { spool: self, stored: self.on_disk(create).await? })
     }
 
-    fn check_room(&self) -> Result<(), SpoolError> {
-        let disk = rustix::fs::statvfs(&self.dir).map_err(|error| SpoolError::Disk(error.into()))?;
-        let room = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if room > self.disk_reserve { Ok(()) } else { Err(SpoolError::DiskFull) }
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, SpoolError> + Send + 'static,
+    ) -> Result<T, SpoolError> {
+        let done = tokio::time::timeout(WRITE_TIMEOUT, blocking(Arc::clone(&self.threads), work)).await;
+        done.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(SpoolError::Disk)?
     }
+}
+
+/// Does work on a blocking thread, which holds a permit even if the caller gives up.
+async fn blocking<T: Send + 'static>(
+    threads: Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let permit = threads.acquire_owned().await;
+    tokio::task::spawn_blocking(move || (work(), permit).0).await.map_err(io::Error::other)
+}
+
+/// Changes the directory on a new thread, and blocks for at most [`DIRECTORY_TIMEOUT`].
+fn unless_hanging<T: Send + 'static>(dir: &Path, change: fn(&Path) -> io::Result<T>) -> io::Result<T> {
+    let (dir, (done, result)) = (dir.to_owned(), std::sync::mpsc::channel());
+    std::thread::Builder::new().spawn(move || done.send(change(&dir)).is_ok())?;
+    result.recv_timeout(DIRECTORY_TIMEOUT).unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
+}
+
+fn check_room(file: &File, reserve: u64) -> Result<(), SpoolError> {
+    let disk = rustix::fs::fstatvfs(file).map_err(|error| SpoolError::Disk(error.into()))?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) > reserve { Ok(()) } else { Err(SpoolError::DiskFull) }
+}
+
+fn create_dir(dir: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 fn prepare(dir: &Path) -> io::Result<File> {
@@ -96,7 +137,7 @@ fn prepare(dir: &Path) -> io::Result<File> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _removed_or_absent => {}
         }
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        create_dir(dir)?;
         match lock(dir) {
             Ok(lock) if dir.try_exists()? => return Ok(lock),
             Err(error) if retries.next().is_none() => return Err(error),
@@ -133,14 +174,13 @@ pub(crate) fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
 impl Drop for Spool {
     fn drop(&mut self) {
         // Fails if it is not empty; the next start removes it then.
-        let _removed = std::fs::remove_dir(&self.dir).is_ok();
+        let _removed = unless_hanging(&self.dir, |dir| std::fs::remove_dir(dir)).is_ok();
     }
 }
 
 /// An unfinished file, deleted when dropped.
 pub(crate) struct SpoolWriter<'a> {
     spool: &'a Spool,
-    file: tokio::fs::File,
     stored: SpoolFile,
 }
 
@@ -148,19 +188,22 @@ impl SpoolWriter<'_> {
     pub(crate) async fn write(&mut self, data: Bytes) -> Result<(), SpoolError> {
         let (before, length) = (self.stored.bytes, data.len() as u64);
         self.stored.grow(length, &self.spool.budget)?;
-        if before / ROOM_CHECK_BYTES != self.stored.bytes / ROOM_CHECK_BYTES {
-            self.spool.check_room()?;
-        }
-        self.file.write_all(&data).await.map_err(SpoolError::Disk)
+        let (file, reserve) = (Arc::clone(&self.stored.file), self.spool.disk_reserve);
+        let write = move || {
+            if before / ROOM_CHECK_BYTES != (before + length) / ROOM_CHECK_BYTES {
+                check_room(&file, reserve)?;
+            }
+            file.write_all_at(&data, before).map_err(SpoolError::Disk)
+        };
+        self.spool.on_disk(write).await
     }
 
     /// Completes the file.
-    pub(crate) async fn finish(mut self) -> Result<SpoolFile, SpoolError> {
-        self.file.flush().await.map_err(SpoolError::Disk)?;
+    pub(crate) fn finish(self) -> SpoolFile {
         if let Some(grant) = &self.stored.grant {
             grant.holding().hand_on();
         }
-        Ok(self.stored)
+        self.stored
     }
 }
 
@@ -182,14 +225,17 @@ impl Payload {
 /// A file with an event body, deleted when dropped.
 pub(crate) struct SpoolFile {
     path: PathBuf,
+    file: Arc<File>,
     bytes: u64,
+    threads: Arc<Semaphore>,
     /// The file's share of the budget, released after the file is deleted.
     grant: Option<BodyGrant>,
 }
 
 impl SpoolFile {
+    /// Returns another descriptor without accessing the disk. All share one cursor, so deliveries read at offsets.
     pub(crate) fn open(&self) -> io::Result<File> {
-        File::open(&self.path)
+        self.file.try_clone()
     }
 
     fn grow(&mut self, by: u64, budget: &BodyBudget) -> Result<(), SpoolError> {
@@ -204,16 +250,16 @@ impl SpoolFile {
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
-        let (path, grant) = (std::mem::take(&mut self.path), self.grant.take());
+        let (path, file, grant) = (std::mem::take(&mut self.path), Arc::clone(&self.file), self.grant.take());
         let remove = move || {
             if let Err(error) = std::fs::remove_file(&path) {
                 tracing::warn!(%error, path = %path.display(), "failed to delete an event body");
             }
-            drop(grant);
+            drop((file, grant));
         };
         // Deleting a large file takes milliseconds, which would block the core.
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
+            Ok(runtime) => drop(runtime.spawn(blocking(Arc::clone(&self.threads), remove))),
             Err(_no_runtime) => remove(),
         }
     }
@@ -221,7 +267,6 @@ impl Drop for SpoolFile {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
     use std::net::Ipv4Addr;
 
     use super::*;
@@ -243,7 +288,7 @@ mod tests {
             let piece = vec![u8::try_from(number).expect("few pieces"); *length];
             writer.write(piece.into()).await?;
         }
-        writer.finish().await
+        Ok(writer.finish())
     }
 
     fn files(spool: &Spool) -> usize {
@@ -255,7 +300,7 @@ mod tests {
             if spool.state().used == used {
                 return;
             }
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         panic!("{} bytes are used instead of {used}", spool.state().used);
     }
@@ -266,8 +311,8 @@ mod tests {
         let spool = spool(&dir, LIMITS);
         let file = written(&spool, 1, &[4, 6, 1]).await.expect("fits");
         for _reader in 0..2 {
-            let mut content = Vec::new();
-            file.open().expect("is there").read_to_end(&mut content).expect("is readable");
+            let mut content = vec![0; 11];
+            file.open().expect("is there").read_exact_at(&mut content, 0).expect("is readable");
             assert_eq!(content, [vec![0; 4], vec![1; 6], vec![2]].concat());
         }
         assert_eq!((files(&spool), file.bytes, spool.state().used), (1, 11, 11));

@@ -68,7 +68,11 @@ pub(super) async fn serve(connection: &Rc<Connection>, client: &Client, input: B
         Poll::Pending => {
             let is_over =
                 is_written.get() && client.borrow().body_left() == 0 && connection.activity.unused_since().is_some();
-            if is_over { Poll::Ready(true) } else { Poll::Pending }
+            if is_over {
+                return Poll::Ready(true);
+            }
+            connection.upload_waker.set(Some(cx.waker().clone()));
+            Poll::Pending
         }
     });
     // Leftover bytes mean that hyper parsed a shorter request than `length`.

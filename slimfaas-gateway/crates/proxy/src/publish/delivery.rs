@@ -3,9 +3,14 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use http::request;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::delivery::{CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify};
+use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_table::deliveries;
@@ -22,12 +27,13 @@ use crate::rejection::Rejection;
 use crate::request_body::RequestBody;
 use crate::slot::{self, Slot};
 use crate::trace;
-use crate::upstream::{self, ForwardFailure, Outbound};
-use crate::{Core, wake};
+use crate::upstream::{ForwardFailure, Outbound};
+use crate::{Core, exchange, visibility, wake};
 
 /// An event, shared by all its deliveries.
 pub(super) struct PublishedEvent {
     pub(super) name: Arc<str>,
+    pub(super) publisher: Caller,
     /// The publisher's trace.
     pub(super) sender: Option<TraceContext>,
     pub(super) head: request::Parts,
@@ -46,6 +52,13 @@ impl PublishedEvent {
             Payload::File(file) => RequestBody::stored(file.open()?, self.payload.bytes()),
         };
         Ok(Outbound::new(self.head.clone(), body))
+    }
+
+    /// Returns whether the publisher could have sent the event to this path of a subscriber.
+    fn may_reach(&self, subscriber: &Function, path: &RequestPath<'_>) -> bool {
+        // If the subscription is private, the publisher is internal and may reach every path.
+        let required = visibility::of_event(&subscriber.spec, Visibility::Public, path);
+        visibility::decide(required, &self.publisher, &subscriber.id, &subscriber.spec).is_ok()
     }
 }
 
@@ -157,7 +170,7 @@ async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, De
 
 /// The result of one attempt.
 enum EventAttempt {
-    Status(u16),
+    Response(CompleteResponse),
     /// The attempt failed, and is retried if the policy allows.
     Failed(DeliveryOutcome),
     /// Nothing was sent, and the attempt is not retried.
@@ -176,28 +189,33 @@ async fn attempts(
     let mut delays = policy.retry_delays.iter();
     loop {
         report.attempts += 1;
-        let outcome = match attempt(core, event, function, endpoint, policy, report.attempts).await {
+        let (outcome, retry_after) = match attempt(core, event, function, endpoint, policy, report.attempts).await {
             EventAttempt::Final(outcome) => {
                 report.attempts -= 1;
                 return outcome;
             }
-            EventAttempt::Status(status) => {
+            EventAttempt::Response(CompleteResponse { status, retry_after, redirect_error }) => {
                 report.status = Some(status);
-                let is_delivered = status < 400 && !policy.retry_statuses.contains(&status);
-                let outcome = if is_delivered { DeliveryOutcome::Delivered } else { DeliveryOutcome::Refused };
-                if !policy.retry_statuses.contains(&status) {
-                    return outcome;
+                // The path of an external subscriber may be a secret.
+                report.error = redirect_error.filter(|_| function.is_some());
+                match classify(status, &policy.retry_statuses) {
+                    ResponseClass::Success => return DeliveryOutcome::Delivered,
+                    ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
+                    ResponseClass::TransientFailure => (DeliveryOutcome::Refused, retry_after),
                 }
-                outcome
             }
             EventAttempt::Failed(outcome) => {
-                report.status = None;
-                outcome
+                (report.status, report.error) = (None, None);
+                (outcome, Duration::ZERO)
             }
         };
-        let Some(delay) = delays.next() else { return outcome };
+        let Some(&delay) = delays.next() else { return outcome };
+        // A replica that postpones its events must not use up the limit that all events share.
+        let Ok(_waiting) = (retry_after > delay).then(|| endpoint.deliveries.begin_wait()).transpose() else {
+            return DeliveryOutcome::Overloaded;
+        };
         core.gateway.events.stats().retries.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(*delay).await;
+        tokio::time::sleep(delay.max(retry_after.min(RETRY_AFTER_IN_MEMORY_MAX))).await;
     }
 }
 
@@ -236,15 +254,10 @@ async fn attempt(
         function: function.map(|function| function.id.clone()),
     };
     let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
-    let deadline = clock::now() + policy.http_timeout;
-    let sent = upstream::send(&core.pool, endpoint, outbound, policy.http_timeout).await;
-    let ended = match sent {
-        Ok(response) => {
-            let status = response.status().as_u16();
-            // The status counts, even if the rest of the response does not arrive in time.
-            let _in_time = tokio::time::timeout_at(deadline, response.discard_body()).await.is_ok();
-            EventAttempt::Status(status)
-        }
+    let id = function.map(|function| &function.id);
+    let may_call = |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));
+    let ended = match exchange::send(&core.pool, id, endpoint, &outbound, &may_call, policy.http_timeout).await {
+        Ok(response) => EventAttempt::Response(response),
         Err(ForwardFailure::Unsent(_)) => EventAttempt::Failed(DeliveryOutcome::Unreachable),
         Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
             EventAttempt::Failed(DeliveryOutcome::TimedOut)
@@ -254,7 +267,7 @@ async fn attempt(
         Err(ForwardFailure::ClientGone) => EventAttempt::Final(DeliveryOutcome::Failed),
     };
     let result = match &ended {
-        EventAttempt::Status(status) => AttemptResult::Status(*status),
+        EventAttempt::Response(response) => AttemptResult::Status(response.status),
         EventAttempt::Failed(outcome) | EventAttempt::Final(outcome) => AttemptResult::Failed(outcome.as_str()),
     };
     trace::end_delivery(gateway, trace, Some(result));

@@ -28,6 +28,9 @@ pub(super) struct DeliveryReport {
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) status: Option<u16>,
+    /// The reason why a redirect was not followed, with its `Location`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
     pub(super) attempts: u32,
     milliseconds: f64,
 }
@@ -45,6 +48,7 @@ impl DeliveryReport {
             target,
             outcome: "",
             status: None,
+            error: None,
             attempts: 0,
             milliseconds: 0.0,
         }
@@ -90,8 +94,8 @@ pub(super) async fn answer(
     if preferences.representation {
         // In an order that does not depend on timing.
         deliveries.sort_by(|a, b| (&a.namespace, &a.function, &a.target).cmp(&(&b.namespace, &b.function, &b.target)));
-        if *publisher == Caller::Outside {
-            deliveries.iter_mut().for_each(|delivery| delivery.target = None);
+        if matches!(publisher, Caller::Outside | Caller::Page) {
+            deliveries.iter_mut().for_each(|delivery| (delivery.target, delivery.error) = (None, None));
         }
         let reports = Reports { event, complete, deliveries };
         let text = serde_json::to_string(&reports).expect("our own types have string keys and finite numbers");

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method};
 use hyper::body::{Body as _, Frame, SizeHint};
+use slimfaas_model::delivery;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::net::{self, TcpStream};
 use slimfaas_table::view::Endpoint;
@@ -356,6 +357,27 @@ impl H1Body {
             Poll::Ready(Err(UploadFault::Connection)) => (self.upload, self.keeps_open) = (None, false),
         }
         Ok(())
+    }
+
+    /// Returns whether the server still expects a part of the request after its complete response with `status`. An
+    /// error status or `Connection: close` declines it (RFC 9112 §9.5).
+    pub(crate) fn expects_upload(&self, status: u16) -> bool {
+        self.is_uploading() && self.keeps_open && delivery::is_success(status)
+    }
+
+    /// Sends the rest of the request after a complete response, unless the server closes the connection or sends more.
+    ///
+    /// The connection is not reused: a server that ignores the body might take it for the next request.
+    pub(super) async fn finish_upload(mut self) -> Result<(), ResponseFault> {
+        poll_fn(|cx| -> Poll<Result<(), ResponseFault>> {
+            self.poll_upload(cx)?;
+            if !self.is_uploading() {
+                return Poll::Ready(Ok(()));
+            }
+            let PooledConnection { connection, pool, .. } = &mut self.connection;
+            pool.buffers.poll_read(&mut connection.stream, &mut connection.input, 1, cx).map(|_declined| Ok(()))
+        })
+        .await
     }
 
     /// The next `bytes` of data.

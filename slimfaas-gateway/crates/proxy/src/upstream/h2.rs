@@ -47,7 +47,6 @@ pub(super) async fn send(
     outbound.head.version = Version::HTTP_2;
     outbound.head.headers.remove(header::HOST);
     outbound.head.uri = absolute(&outbound.head.uri, endpoint);
-    let note = outbound.body.note();
     let known = pool.share(endpoint.id);
     let mut reused = known.is_some();
     let mut sender = known;
@@ -59,6 +58,7 @@ pub(super) async fn send(
                 None => return Err(ForwardFailure::Unsent(outbound)),
             },
         };
+        let mut note = outbound.body.note();
         let (request, inner) = outbound.into_request();
         match open_sender.try_send_request(request).await {
             Ok(response) => {
@@ -74,7 +74,7 @@ pub(super) async fn send(
                 }
                 Some(request) => return Err(ForwardFailure::Unsent(Outbound::from_request(request, inner))),
                 None => {
-                    let fault = note.get().cloned();
+                    let fault = note.try_recv().ok();
                     return Err(fault.map_or_else(|| failure_of(unsent.error()), body_failure));
                 }
             },

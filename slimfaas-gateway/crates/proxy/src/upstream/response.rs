@@ -6,23 +6,29 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use slimfaas_model::delivery;
 use slimfaas_runtime::clock;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use super::h1::{H1Body, ResponseFault};
-use crate::request_body::{BodyFault, FaultNote};
+use crate::request_body::{BodyFault, UploadNote};
 
 /// A response body as it arrives.
 pub(crate) enum FunctionBody {
     Http1(H1Body),
-    /// An HTTP/2 body, with the fault of the request's body, which the connection does not report.
-    Http2(Incoming, FaultNote),
+    /// An HTTP/2 body, with the state of the request's upload.
+    Http2(Incoming, UploadNote),
 }
 
 impl FunctionBody {
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         match self {
             Self::Http1(body) => body.poll_frame(cx),
-            Self::Http2(body, _) => Pin::new(body).poll_frame(cx).map_err(ResponseFault::Http2),
+            Self::Http2(body, _) => match Pin::new(&mut *body).poll_frame(cx) {
+                // hyper reports a reset with NO_ERROR as the end of the body, even without END_STREAM.
+                Poll::Ready(None) if !body.is_end_stream() => Poll::Ready(Some(Err(ResponseFault::Closed))),
+                frame => frame.map_err(ResponseFault::Http2),
+            },
         }
     }
 
@@ -31,7 +37,7 @@ impl FunctionBody {
         match (self, fault) {
             (_, ResponseFault::Request(_)) => true,
             (Self::Http2(_, note), ResponseFault::Http2(error)) => {
-                note.get().is_some() || BodyFault::behind(error).is_some()
+                !note.is_empty() || BodyFault::behind(error).is_some()
             }
             _ => false,
         }
@@ -51,6 +57,29 @@ impl FunctionBody {
         }
     }
 
+    /// Returns whether the server still expects a part of the request after its complete response with `status`. An
+    /// HTTP/2 server declines it with an error status or by resetting the stream (RFC 9113 §8.1).
+    pub(crate) fn expects_upload(&mut self, status: u16) -> bool {
+        match self {
+            Self::Http1(body) => body.expects_upload(status),
+            // A fault stays in the note for `finish_upload`.
+            Self::Http2(_, note) => {
+                (!note.is_empty() || note.try_recv() == Err(TryRecvError::Empty)) && delivery::is_success(status)
+            }
+        }
+    }
+
+    /// Waits until the rest of the request is sent or declined. Requires [`Self::expects_upload`].
+    pub(crate) async fn finish_upload(self) -> Result<(), ResponseFault> {
+        match self {
+            Self::Http1(body) => body.finish_upload().await,
+            Self::Http2(_, note) => match note.await {
+                Ok(_fault) => Err(ResponseFault::Request(BodyFault::Short)),
+                Err(_ended) => Ok(()),
+            },
+        }
+    }
+
     /// Returns the connection to the pool after a complete response.
     pub(crate) fn release(self, now: clock::Instant) {
         if let Self::Http1(body) = self {
@@ -59,18 +88,15 @@ impl FunctionBody {
     }
 }
 
-/// Reads and drops a body of up to `left` bytes, then returns the connection to the pool.
-pub(super) async fn discard(mut incoming: FunctionBody, mut left: u64) {
-    loop {
-        match poll_fn(|cx| incoming.poll_frame(cx)).await {
-            Some(Ok(frame)) => {
-                let read = frame.data_ref().map_or(0, |data| data.len() as u64);
-                let Some(rest) = left.checked_sub(read) else { return };
-                left = rest;
-            }
-            Some(Err(_broken)) => return,
-            None => break,
-        }
+/// Reads and drops a body of any size, then finishes the upload or returns the connection to the pool.
+pub(super) async fn discard(mut incoming: FunctionBody, status: u16) -> Result<(), ResponseFault> {
+    while poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()?.is_some() {
+        // One read can yield thousands of tiny chunks, which must not starve the core's other tasks.
+        tokio::task::coop::consume_budget().await;
+    }
+    if incoming.expects_upload(status) {
+        return incoming.finish_upload().await;
     }
     incoming.release(clock::now());
+    Ok(())
 }

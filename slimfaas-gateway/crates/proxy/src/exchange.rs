@@ -1,0 +1,81 @@
+//! Sends a queued request or an event to one endpoint: reads each response to its end, and follows redirects.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Response, Uri, header};
+use slimfaas_model::delivery::{self, CompleteResponse};
+use slimfaas_model::function::FunctionId;
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_table::view::Endpoint;
+
+use crate::headers::X_FORWARDED_HOST;
+use crate::redirect::{MayCall, REDIRECTS_MAX, RedirectError, RedirectScope};
+use crate::rejection::Rejection;
+use crate::upstream::{self, ForwardFailure, Outbound, Pool};
+
+/// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of the endpoint.
+pub(crate) async fn send(
+    pool: &Rc<Pool>,
+    function: Option<&FunctionId>,
+    endpoint: &Arc<Endpoint>,
+    request: &Outbound,
+    may_call: MayCall<'_>,
+    timeout: Duration,
+) -> Result<CompleteResponse, ForwardFailure> {
+    let deadline = clock::now() + timeout;
+    let head = request.head();
+    let base_path = endpoint.base_path.as_deref().unwrap_or_default();
+    let mut followed: Vec<Uri> = Vec::new();
+    let mut response = round_trip(pool, endpoint, request.again(), deadline).await?;
+    let redirect_error = loop {
+        let status = response.status();
+        if !status.is_redirection() || delivery::is_success(status.as_u16()) {
+            break None;
+        }
+        let location = response.headers().get(header::LOCATION);
+        let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
+        let target = if !delivery::is_repeatable_redirect(status.as_u16(), &head.method) {
+            Err(RedirectError::NotRepeatable)
+        } else if followed.len() == REDIRECTS_MAX {
+            Err(RedirectError::TooMany)
+        } else {
+            let hosts = [Some(&endpoint.authority), head.headers.get(X_FORWARDED_HOST)].map(|host| host?.to_str().ok());
+            let scope = RedirectScope { function, hosts, base_path, may_call };
+            let first = format!("{base_path}{}", head.uri.path());
+            scope.resolve(followed.last().map_or(first.as_str(), Uri::path), &location)
+        };
+        let target = match target {
+            Ok(target) => target,
+            Err(error) => break Some(format!("{error}; Location: {location}")),
+        };
+        response = match round_trip(pool, endpoint, request.redirected(target.clone()), deadline).await {
+            // The replica has received the request before, so the attempt counts.
+            Err(ForwardFailure::Unsent(_)) => return Err(Rejection::ConnectFailed.into()),
+            result => result?,
+        };
+        followed.push(target);
+    };
+    let retry_after = delivery::retry_after(response.headers(), clock::utc().into());
+    Ok(CompleteResponse { status: response.status().as_u16(), retry_after, redirect_error })
+}
+
+/// Sends one request, and returns the head of its response once both bodies have ended.
+async fn round_trip(
+    pool: &Rc<Pool>,
+    endpoint: &Arc<Endpoint>,
+    request: Box<Outbound>,
+    deadline: Instant,
+) -> Result<Response<()>, ForwardFailure> {
+    let timeout = deadline.saturating_duration_since(clock::now());
+    let response = upstream::send(pool, endpoint, request, timeout).await?;
+    match tokio::time::timeout_at(deadline, response.discard_body()).await {
+        Ok(Ok(head)) => Ok(head),
+        Ok(Err(error)) => {
+            tracing::debug!(pod = %endpoint.pod, %error, "received a truncated response; the attempt failed");
+            Err(Rejection::ResponseFailed.into())
+        }
+        Err(_elapsed) => Err(Rejection::ResponseTimeout { after: timeout }.into()),
+    }
+}

@@ -18,8 +18,8 @@ use slimfaas_runtime::drain;
 use slimfaas_scaler::decide::Reason;
 use slimfaas_scaler::{Authority, ScaleObserver, Scaler, WakeHandle};
 use slimfaas_store::bodies::{self, Bodies};
-use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
-use slimfaas_store::{DiskWriter, LOG_BYTES, Store, StoreOptions};
+use slimfaas_store::volume::Volume;
+use slimfaas_store::{Storage, Store, StoreOptions};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
@@ -72,15 +72,6 @@ impl Wake for Noop {
     fn wake(&self, _function: &Function, _at: Tick) {}
 }
 
-/// The transport of a single node.
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn call(&self, to: std::net::SocketAddr, _lane: Lane, _payload: bytes::Bytes, _timeout: Duration) -> Calling<'_> {
-        Box::pin(std::future::ready(Err(TransportError::NotSent(to.to_string()))))
-    }
-}
-
 fn report(name: &str, replicas: u32, spec: &Arc<FunctionSpec>) -> FunctionReport {
     FunctionReport {
         id: FunctionId::new(NAMESPACE, name),
@@ -101,23 +92,12 @@ fn name(number: usize) -> String {
 async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     let peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
-    let (store, running, effects) = Store::open(StoreOptions {
-        name: Arc::clone(&name),
-        dir: dir.to_owned(),
-        backend: None,
-        writer: DiskWriter::Thread,
-        transport: Arc::new(NoPeers),
-        peers: watch::Sender::new(Arc::from([])).subscribe(),
-        desired: watch::Sender::default().subscribe(),
-        bootstrap_after: Duration::ZERO,
-        log_bytes: LOG_BYTES,
-    })
-    .await?;
+    let (store, running, effects) = Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
     tokio::spawn(running.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
     let options =
-        bodies::BodiesOptions { name, dir: dir.join("bodies"), reserve: 0, store: store.clone(), client: None, peers };
-    let bodies = Bodies::open(options)?.0;
+        bodies::BodiesOptions { name, dir: dir.join("bodies"), quota: 0, store: store.clone(), client: None, peers };
+    let bodies = Bodies::new(options).0;
     let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Noop), Vec::new(), Arc::default());
     tokio::spawn(async move {
         // The triggers must live as long as the worker.

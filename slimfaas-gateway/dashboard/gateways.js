@@ -16,26 +16,30 @@ const DISK_FULL = 0.9;
 export function render(main, context) {
   const verdict = make("p.intro");
   const gateways = table("gateways", "Gateways",
-    [["Gateway"], ["Role"], ["Log", "num"], ["Disk", "num"], ["Caller identity"]]);
+    [["Gateway"], ["Role"], ["Store problems"], ["Log", "num"], ["Disk", "num"], ["Caller identity"]]);
   main.append(verdict, gateways.node);
 
   return () => {
     const all = [...context.state.Gateways.values()].sort((a, b) => (a.Name < b.Name ? -1 : 1));
     const leader = all.find((one) => one.Role === "Leader");
     const silent = all.filter((one) => one.SilentSeconds >= SILENT).length;
+    const impaired = all.filter((one) => one.StoreProblems).length;
     patch(verdict, leader ? `${leader.Name} leads: it decides on replicas and starts jobs.`
       : "No gateway leads: asynchronous requests are refused, and nothing is scaled down.",
-    silent > 0 && ` ${plural(silent, "gateway")} cannot be reached, so nothing is scaled down.`);
+    silent > 0 && ` ${plural(silent, "gateway")} cannot be reached, so nothing is scaled down.`,
+    impaired > 0 && ` The store has a problem on ${plural(impaired, "gateway")}: run “slimfaas store status”.`);
     gateways.show(all.map((one) => row(gateways, one)));
   };
 }
 
 function row(gateways, one) {
   const isSilent = one.SilentSeconds >= SILENT;
-  const state = isSilent ? "Attention" : one.Role in ROLES && !(one.Behind > BEHIND) ? "Awake" : "Starting";
+  const problems = one.StoreProblems?.join(", ").replaceAll("_", " ");
+  const state = isSilent || problems ? "Attention" : one.Role in ROLES && !(one.Behind > BEHIND) ? "Awake" : "Starting";
   const log = one.Behind > 0 ? `${number(one.Behind)} behind` : isKnown(one.Log) ? number(one.Log) : "–";
   return gateways.row({ key: one.Name },
     [symbol(state, state), one.Name, one.IsSelf && make("span.tag", "serves this page")],
-    isSilent ? make("span.bad", `silent for ${age(one.SilentSeconds)}`) : ROLES[one.Role] ?? "starting", log,
+    isSilent ? make("span.bad", `silent for ${age(one.SilentSeconds)}`) : ROLES[one.Role] ?? "starting",
+    problems ? make("span.bad", problems) : "–", log,
     one.DiskUsed > DISK_FULL ? make("span.bad", percent(one.DiskUsed)) : percent(one.DiskUsed), CALLERS[one.Callers] ?? "–");
 }

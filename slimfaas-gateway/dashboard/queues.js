@@ -117,8 +117,9 @@ function requestParts(context, id, { Function: name, Namespace: namespace, ...qu
   const canChange = one && queued.State === "Dead" && context.isAdministrator;
   const content = canChange && contentOf(context, one, id);
   const took = ({ StartedAt, EndedAt }) => duration(new Date(EndedAt) - new Date(StartedAt));
+  const note = (attempt) => attempt.Error ?? (attempt.RetryAfterSeconds && `Retry-After: ${attempt.RetryAfterSeconds} s`);
   const attempts = queued.Attempts.map((attempt, index) =>
-    [index, time(attempt.StartedAt), [outcome(attempt), attempt.Error && make("small", attempt.Error)], took(attempt)]);
+    [index, time(attempt.StartedAt), [outcome(attempt), note(attempt) && make("small", note(attempt))], took(attempt)]);
   return [
     one && make("div.actions", functionLink(context, one, one.Name),
       canChange && [replayButton(context, one, id), deleteButton(context, one, id)]),

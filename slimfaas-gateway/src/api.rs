@@ -14,6 +14,7 @@ mod page;
 mod queue;
 mod router;
 mod status;
+mod store;
 pub(crate) mod stream;
 pub(crate) mod token;
 mod wake;
@@ -26,7 +27,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::readiness::Readiness;
-use slimfaas_store::{Store, StoreError};
+use slimfaas_store::{Store, StoreAdmin};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::logs::LogReader;
@@ -41,6 +42,7 @@ use crate::api::token::RoleTokens;
 use crate::history::History;
 use crate::jobs::handle::Jobs;
 use crate::openapi::ApiDocuments;
+use crate::queue::rejection::store_rejection;
 
 /// The state that route handlers share.
 pub(crate) struct Api {
@@ -60,6 +62,7 @@ pub(crate) struct Api {
     pub kernel_identifies_callers: Option<fn() -> bool>,
     /// The replicated store, if this gateway has one.
     pub store: Option<Store>,
+    pub store_admin: Option<StoreAdmin>,
     /// The job service, if this gateway can run jobs.
     pub jobs: Option<Jobs>,
     pub logs: LogReader,
@@ -85,13 +88,16 @@ impl BlockingWork {
         &self,
         work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Rejection> {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
-        let task = self.runtime.spawn_blocking(move || {
-            // Held until the work ends, even if the client has disconnected.
-            let _permit = permit;
-            work()
-        });
-        task.await.unwrap_or_else(|error| {
+        let task = async {
+            let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
+            let work = move || {
+                // Held until the work ends, even if the client has disconnected.
+                let _permit = permit;
+                work()
+            };
+            self.runtime.spawn_blocking(work).await
+        };
+        within_timeout(task).await?.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to serve a route of the gateway");
             Err(Rejection::QueueUnavailable)
         })
@@ -106,21 +112,21 @@ impl Api {
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum wait for work on another thread, which never ends if the disk hangs.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(30);
+
+async fn within_timeout<T>(work: impl Future<Output = T>) -> Result<T, Rejection> {
+    tokio::time::timeout(BLOCKING_TIMEOUT, work).await.map_err(|_elapsed| Rejection::QueueUnavailable)
+}
+
 /// Waits until this node has applied all acknowledged requests, so that callers can read their own writes on any node.
 /// Without a leader, reads return this node's state.
 async fn catch_up(store: &Store) -> Result<(), Rejection> {
+    within_timeout(store.opened()).await?.and_then(|()| store.check_responsive()).map_err(store_rejection)?;
     match store.catch_up(CATCH_UP_TIMEOUT).await {
         Ok(()) => Ok(()),
-        Err(_no_leader) => store.make_readable().await.map_err(unavailable),
+        Err(_no_leader) => within_timeout(store.make_readable()).await?.map_err(store_rejection),
     }
-}
-
-fn unavailable(error: StoreError) -> Rejection {
-    if error == StoreError::Divided {
-        return Rejection::GatewayUnreached;
-    }
-    tracing::warn!(%error, "the store is unavailable");
-    Rejection::QueueUnavailable
 }
 
 fn text(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {

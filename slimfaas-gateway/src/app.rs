@@ -2,12 +2,16 @@
 
 mod agents;
 mod asynchronous;
+mod backlog;
+mod budgets;
 mod dashboard;
 mod exports;
 mod history;
 mod jobs;
 mod peers;
+mod readiness;
 pub mod source;
+mod store_record;
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,12 +31,11 @@ use slimfaas_proxy::publish::{Events, EventsError};
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net;
-use slimfaas_runtime::readiness::Readiness;
-use slimfaas_runtime::resources::ProcessResources;
+use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_runtime::resources::{ProcessResources, fit_allocator};
 use slimfaas_runtime::workers::Workers;
 use slimfaas_scaler::scraper::Scraper;
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
-use slimfaas_store::StoreError;
 use slimfaas_table::Table;
 use slimfaas_table::cluster::logs::{self, LogStreamer};
 use slimfaas_table::wake::Wake;
@@ -45,8 +48,10 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork};
-pub use crate::app::asynchronous::AsynchronousError;
 use crate::app::asynchronous::{Asynchronous, StoreMetrics, channels};
+pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
+use crate::app::backlog::StoreBacklog;
+use crate::app::budgets::Budgets;
 use crate::app::peers::Channel;
 pub use crate::app::peers::PeersError;
 use crate::app::source::FunctionSource;
@@ -94,7 +99,7 @@ pub enum BuildError {
     /// The directory for event bodies is unusable.
     #[error(transparent)]
     Events(#[from] EventsError),
-    /// The store cannot be opened.
+    /// The store's directory is unusable.
     #[error(transparent)]
     Asynchronous(#[from] AsynchronousError),
     /// An OTLP endpoint is unusable.
@@ -103,11 +108,11 @@ pub enum BuildError {
 }
 
 impl App {
-    /// Binds all ports on all cores, and opens the store.
+    /// Binds all ports on all cores, and locks the store's directory.
     ///
     /// # Errors
     ///
-    /// Fails if a port, a directory or a telemetry endpoint is unusable. A corrupt store only impairs the gateway.
+    /// Fails if a port, a directory or a telemetry endpoint is unusable. The store's files are opened later.
     #[expect(clippy::too_many_lines, reason = "it lists all parts in the order in which they need each other")]
     pub async fn build(config: Config, source: FunctionSource) -> Result<Self, BuildError> {
         let (mut listeners, addresses) = bind(&config)?;
@@ -118,7 +123,6 @@ impl App {
         let table = Arc::clone(&source.table);
         let stats = Arc::new(TrafficStats::default());
         let metrics = Metrics::new(&table, &stats)?;
-        let (admission, limits) = admission(&config, &metrics)?;
         let readiness = Readiness::default();
         let wake = WakeHandle::default();
         let bind = |peers| Channel::bind(&config, peers, &table, &metrics, wake.clone());
@@ -126,13 +130,18 @@ impl App {
         if let (Some(channel), Some(identities)) = (&channel, &source.identities) {
             channel.serve_agents(identities.table.clone(), Arc::clone(&table), wake.clone());
         }
-        let history = History::new(&table);
+        let asynchronous = open_store(&config, &table, channel.as_ref(), &metrics).await?;
+        let budgets = asynchronous.as_ref().map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
+        budgets.log();
+        fit_allocator(budgets.memory);
+        let (admission, limits) = admission(&config, budgets.process.connections, &metrics)?;
+        let history = History::new(&table, budgets.process.history);
         let shown = Arc::clone(&history);
         metrics.add_history(move || shown.bytes())?;
         let authority = channel.as_ref().map_or_else(Authority::sole, Channel::authority);
         let namespace = config.namespace.as_str().into();
-        let scraper =
-            Scraper::new(Arc::clone(&table), authority.clone(), wake.clone(), namespace, config.scrape_interval);
+        let (interval, samples) = (config.scrape_interval, budgets.process.samples);
+        let scraper = Scraper::new(Arc::clone(&table), authority.clone(), wake.clone(), namespace, interval, samples);
         let scaler = Scaler::new(
             Arc::clone(&table),
             Arc::clone(&source.cluster),
@@ -142,11 +151,10 @@ impl App {
             config.awake_when_never_called,
         );
         let wake: Arc<dyn Wake> = Arc::new(wake);
-        let asynchronous = open_store(&config, &table, channel.as_ref(), &readiness, &metrics).await?;
         let BodyBuffers { memory: body_memory, events, intake } =
-            BodyBuffers::open(&config, asynchronous.as_ref(), &metrics)?;
+            BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), &metrics)?;
         let kernel_identifies_callers = show_identity(&source, &metrics)?;
-        let (tracer, exporter) = exports::open(&config, &metrics)?;
+        let (tracer, exporter) = exports::open(&config, &metrics, budgets.process.telemetry)?;
         let jobs = jobs::open(&config, &source, asynchronous.as_ref(), &metrics, tracer.as_ref())?;
         let (logs, log_streamer) = logs::channel();
         let (stream, status) = dashboard::status(
@@ -173,6 +181,7 @@ impl App {
             reads: BlockingWork::new(Handle::current(), READS_MAX),
             kernel_identifies_callers,
             store: asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone()),
+            store_admin: asynchronous.as_ref().map(|asynchronous| asynchronous.admin.clone()),
             jobs: jobs.clone(),
             documents: asynchronous.as_ref().map(|asynchronous| Arc::clone(&asynchronous.documents)),
             merges: BlockingWork::new(Handle::current(), 1),
@@ -196,7 +205,7 @@ impl App {
             fast_path: config.fast_path,
             guarded_port: dashboard_address.map(|address| (address.port(), dashboard::guard(&config, &tokens))),
             limits,
-            h2_windows: Arc::new(Semaphore::new(listener::H2_WIDE_WINDOWS)),
+            h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
             trusted_proxies: config.trusted_proxies.clone(),
             stats,
             tracer,
@@ -239,7 +248,7 @@ impl App {
     ///
     /// # Errors
     ///
-    /// Fails if the store, a worker or a traffic thread fails.
+    /// Fails if a worker or a traffic thread fails.
     pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
         let (traffic, traffic_watch) = drain::channel();
         let (control, control_watch) = drain::channel();
@@ -263,6 +272,11 @@ impl App {
             workers.spawn("tokens", Arc::clone(token).follow(control_watch.named("tokens")).map(Ok));
         }
         let store = self.asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone());
+        if let Some((store, led)) = store.clone().zip(self.source.led_store) {
+            workers.spawn("store-record", store_record::run(store, led, control_watch.named("store-record")).map(Ok));
+        }
+        let grace = self.source.grace_period;
+        let backlog = store.clone().map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.table));
         let (cluster, dir) = (self.source.cluster, self.config.store_directory.clone());
         let history = self.history.run(cluster, store, dir, control_watch.named("history"));
         workers.spawn("history", history.map(Ok));
@@ -270,12 +284,10 @@ impl App {
         workers.spawn("status", self.status.run(traffic_watch.named("status")).map(Ok));
         workers.spawn("logs", self.log_streamer.run(traffic_watch.named("logs")).map(Ok));
         let (senders, deliveries) = channels(self.listeners.len());
-        let failure = self.asynchronous.as_ref().map(|asynchronous| asynchronous.store.failure());
         if let Some(asynchronous) = self.asynchronous {
             let table = Arc::clone(&self.gateway.table);
-            let follows = self.readiness.block("a leader of the store");
             let (leaving, end) = (traffic_watch.named("queue"), control_watch.named("queue"));
-            let readiness = (self.readiness.clone(), follows);
+            let readiness = (self.readiness.clone(), self.readiness.block(readiness::BLOCKER));
             workers.spawn("queue", asynchronous.run(table, self.wake, senders, readiness, leaving, end).map(Ok));
         }
         if let Some(jobs) = self.jobs {
@@ -289,17 +301,15 @@ impl App {
         let (reason, failure) = tokio::select! {
             biased; // during a requested shutdown, failures do not matter
             signal = termination => (signal.to_owned(), None),
-            failure = store_failure(failure) => (failure.clone(), Some(failure)),
             failure = cores.failed() => (failure.to_string(), Some(failure.to_string())),
             failure = workers.failed() => (failure.to_string(), Some(failure.to_string())),
             failure = channel.failed() => (failure.to_string(), Some(failure.to_string())),
         };
         let Config { drain_delay, drain_timeout, .. } = self.config;
         tracing::info!(reason, delay = ?drain_delay, timeout = ?drain_timeout, "shutting down; draining requests");
-        let _draining = self.readiness.block("the process to end");
-        // Load balancers must notice the shutdown before connections are refused.
-        self.gateway.leaving.store(true, Ordering::Relaxed);
-        tokio::time::sleep(drain_delay).await;
+        // After a failure, the process is restarted on the same volume.
+        let backlog = backlog.filter(|_| failure.is_none());
+        let _draining = announce_shutdown(&self.gateway, &self.readiness, backlog, drain_delay).await;
         let cut = traffic.drain(drain_timeout).await;
         if cut {
             tracing::warn!("drain timeout exceeded; aborted in-flight requests");
@@ -315,30 +325,39 @@ impl App {
     }
 }
 
-/// Opens the store. Returns `None` if none is configured or it is corrupt.
+/// Creates the store. Returns `None` if none is configured.
 async fn open_store(
     config: &Config,
     table: &Arc<Table>,
     channel: Option<&Channel>,
-    readiness: &Readiness,
     metrics: &Metrics,
 ) -> Result<Option<Asynchronous>, BuildError> {
     let Some(dir) = config.store_directory.clone() else { return Ok(None) };
-    match Asynchronous::open(config, dir, table, channel).await {
-        Ok(asynchronous) => {
-            let documents = Arc::clone(&asynchronous.documents);
-            metrics.add_budget("api_documents", move || documents.budget())?;
-            Ok(Some(asynchronous))
-        }
-        // Synchronous calls need no store.
-        Err(AsynchronousError::Store(error @ StoreError::Corrupt(_))) => {
-            tracing::error!(%error, "failed to open the store; asynchronous calls and jobs are unavailable");
-            readiness.impair(Some(asynchronous::CORRUPT));
-            metrics.add_corrupt_store()?;
-            Ok(None)
-        }
-        Err(error) => Err(error.into()),
+    let asynchronous = Asynchronous::open(config, dir, table, channel).await?;
+    let documents = Arc::clone(&asynchronous.documents);
+    metrics.add_budget("api_documents", move || documents.budget())?;
+    Ok(Some(asynchronous))
+}
+
+/// The part of the shutdown during which the gateway still accepts connections.
+async fn announce_shutdown(
+    gateway: &Gateway,
+    readiness: &Readiness,
+    backlog: Option<StoreBacklog>,
+    delay: Duration,
+) -> ReadinessBlocker {
+    if let Some(backlog) = &backlog {
+        backlog.deliver_last_copy().await;
     }
+    let draining = readiness.block("the process to end");
+    // Load balancers must notice the shutdown before connections are refused.
+    gateway.leaving.store(true, Ordering::Relaxed);
+    tokio::time::sleep(delay).await;
+    // Before the drain, which may last until SIGKILL.
+    if let Some(backlog) = &backlog {
+        backlog.log().await;
+    }
+    draining
 }
 
 async fn scale(scaler: Scaler, scraper: Scraper, mut end: drain::Watch) {
@@ -360,16 +379,6 @@ async fn forward_changes(mut changes: watch::Receiver<u64>, wake: WakeHandle, mu
     }
 }
 
-/// Resolves with the reason if the store fails.
-async fn store_failure(failure: Option<watch::Receiver<Option<Arc<str>>>>) -> String {
-    let Some(mut failure) = failure else { return std::future::pending().await };
-    match failure.wait_for(Option::is_some).await.map(|failure| failure.clone()) {
-        Ok(Some(failure)) => format!("the store has failed: {failure}"),
-        // The store was closed by the shutdown.
-        _ => std::future::pending().await,
-    }
-}
-
 /// Everything that buffers request bodies.
 struct BodyBuffers {
     memory: Arc<BodyMemory>,
@@ -379,11 +388,16 @@ struct BodyBuffers {
 
 impl BodyBuffers {
     /// Opens the buffers and registers their metrics, and those of the store.
-    fn open(config: &Config, asynchronous: Option<&Asynchronous>, metrics: &Metrics) -> Result<Self, BuildError> {
-        let memory = Arc::new(BodyMemory::new(config.limits.buffered_bytes));
+    fn open(
+        config: &Config,
+        budgets: &Budgets,
+        asynchronous: Option<&Asynchronous>,
+        metrics: &Metrics,
+    ) -> Result<Self, BuildError> {
+        let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
         let shown = Arc::clone(&memory);
         metrics.add_budget("body_memory", move || shown.state())?;
-        let events = Arc::new(Events::open(config)?);
+        let events = Arc::new(Events::open(config, &budgets.process, budgets.store.reserve)?);
         let shown = Arc::clone(&events);
         let files = move || shown.files();
         metrics.add_events(events.stats(), files.clone())?;
@@ -398,13 +412,8 @@ impl BodyBuffers {
     }
 }
 
-/// The limit of connections, from the configuration and the process's resources, and the limits that depend on it.
-fn admission(config: &Config, metrics: &Metrics) -> Result<(Admission, Limits), MetricsError> {
-    let resources = ProcessResources::of_process();
-    let configured = config.limits.connections as u64;
-    let connections = configured.min(resources.connections());
-    let ProcessResources { files, memory } = resources;
-    tracing::info!(connections, configured, files, memory, "limited client connections");
+/// Creates the budget of `connections`, and the limits that depend on it.
+fn admission(config: &Config, connections: u64, metrics: &Metrics) -> Result<(Admission, Limits), MetricsError> {
     let admission = Admission::new(connections);
     let (open, reserve) = (admission.clone(), admission.clone());
     metrics.add_budget("connections", move || open.state())?;

@@ -26,9 +26,6 @@ use slimfaas_table::view::Function;
 use crate::history::record::{FunctionRecord, HistoryTime};
 pub(crate) use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
 
-/// Memory limit for all entries and steps, in bytes; the oldest are evicted first.
-const BYTES_MAX: usize = 8 << 20;
-
 /// Retention period in milliseconds: seven days.
 const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
@@ -42,6 +39,8 @@ pub(crate) struct History {
 struct Records {
     functions: BTreeMap<FunctionId, FunctionRecord>,
     bytes: usize,
+    /// Memory limit for all entries and steps, in bytes; the oldest are evicted first.
+    bytes_max: usize,
     /// Whether the functions come from a fixed list, so that scaling decisions have no effect.
     is_fixed: bool,
     /// Whether this gateway is the scaling leader.
@@ -49,8 +48,8 @@ struct Records {
 }
 
 impl History {
-    pub(crate) fn new(table: &Arc<Table>) -> Arc<Self> {
-        Arc::new(Self { table: Arc::clone(table), records: Mutex::default() })
+    pub(crate) fn new(table: &Arc<Table>, bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { table: Arc::clone(table), records: Mutex::new(Records { bytes_max, ..Records::default() }) })
     }
 
     /// Returns the state of a function and the reason for it.
@@ -179,7 +178,7 @@ impl Records {
         let before = record.bytes();
         let result = change(record);
         self.bytes = self.bytes - before + record.bytes();
-        if self.bytes > BYTES_MAX {
+        if self.bytes > self.bytes_max {
             self.evict();
         }
         result
@@ -189,7 +188,7 @@ impl Records {
     fn evict(&mut self) {
         let mut ages: Vec<(u64, usize)> = self.functions.values().flat_map(FunctionRecord::costs).collect();
         ages.sort_unstable();
-        let mut surplus = self.bytes.saturating_sub(BYTES_MAX / 8 * 7);
+        let mut surplus = self.bytes.saturating_sub(self.bytes_max / 8 * 7);
         let is_surplus = |(_, bytes): &&(u64, usize)| {
             let is_surplus = surplus > 0;
             surplus = surplus.saturating_sub(*bytes);
@@ -222,7 +221,8 @@ mod tests {
 
     #[test]
     fn evicts_oldest_entries_when_memory_is_full() {
-        let history = History::new(&Table::new("shop"));
+        const BYTES_MAX: usize = 8 << 20;
+        let history = History::new(&Table::new("shop"), BYTES_MAX);
         let id = |number: usize| FunctionId::new("shop", &number.to_string());
         let mut written = 0;
         while history.bytes() + 1000 < BYTES_MAX {

@@ -8,7 +8,6 @@ pub(crate) mod actions;
 pub mod definitions;
 mod executor;
 pub mod handle;
-mod quantity;
 pub(crate) mod resolve;
 mod trace;
 pub mod worker;

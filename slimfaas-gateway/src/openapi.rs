@@ -26,6 +26,7 @@ use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::visibility;
+use slimfaas_runtime::resources::ProcessBudget;
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::Table;
 use slimfaas_table::view::Function;
@@ -37,12 +38,10 @@ use self::document::ApiDocument;
 /// Maximum number of cached merged documents; callers with different permissions get different ones.
 const CACHE_ENTRIES: usize = 16;
 
-/// Memory limit for merged documents in KiB, including those that clients are still downloading.
-const MERGED_KIB: usize = 64 << 10;
-
 pub(crate) struct ApiDocuments {
     table: Arc<Table>,
     store: Store,
+    limits: ProcessBudget,
     /// Number of refreshes requested so far.
     wanted: watch::Sender<u64>,
     /// Number of refreshes that `collect` has completed.
@@ -51,7 +50,7 @@ pub(crate) struct ApiDocuments {
     failures: Mutex<BTreeMap<FunctionId, Arc<str>>>,
     /// Merged documents, most recently used first.
     cache: Mutex<VecDeque<(Selection, MergedDocument)>>,
-    /// A permit for each KiB of [`MERGED_KIB`].
+    /// A permit for each KiB of merged documents, including those that clients are still downloading.
     memory: Arc<Semaphore>,
 }
 
@@ -77,6 +76,8 @@ pub(crate) enum DocumentsError {
 /// The cache key: all inputs of a merged document.
 #[derive(PartialEq)]
 struct Selection {
+    /// Id of the store's node. After a restore or a reset it is new, and generations repeat.
+    node: u64,
     /// Generation of the stored documents.
     generation: u64,
     functions: Vec<Selected>,
@@ -105,15 +106,16 @@ impl PartialEq for Selected {
 }
 
 impl ApiDocuments {
-    pub(crate) fn new(table: Arc<Table>, store: Store) -> Arc<Self> {
+    pub(crate) fn new(table: Arc<Table>, store: Store, limits: ProcessBudget) -> Arc<Self> {
         Arc::new(Self {
             table,
             store,
+            limits,
             wanted: watch::Sender::new(0),
             handled: watch::Sender::new(0),
             failures: Mutex::default(),
             cache: Mutex::default(),
-            memory: Arc::new(Semaphore::new(MERGED_KIB)),
+            memory: Arc::new(Semaphore::new(limits.merged_documents >> 10)),
         })
     }
 
@@ -124,8 +126,9 @@ impl ApiDocuments {
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
-        let generation = self.store.document_totals()?.generation;
-        let selection = Selection { generation, functions: self.select(names, is_internal)? };
+        self.store.check_responsive()?;
+        let (node, generation) = (self.store.me().node, self.store.document_totals()?.generation);
+        let selection = Selection { node, generation, functions: self.select(names, is_internal)? };
         let mut cache = self.cache.lock();
         if let Some(at) = cache.iter().position(|(known, _)| *known == selection)
             && let Some(found) = cache.remove(at)

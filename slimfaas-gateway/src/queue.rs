@@ -1,6 +1,9 @@
 //! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of removed functions.
-//! Their state machine is [`slimfaas_store::state::queue`].
+//! `evictions` logs lost dead letters, and `rejection` maps errors of the store.
+//! The state machine is [`slimfaas_store::state::queue`].
 
+pub(crate) mod evictions;
 pub(crate) mod intake;
+pub(crate) mod rejection;
 pub(crate) mod removed;
 pub mod worker;

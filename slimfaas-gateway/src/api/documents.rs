@@ -10,8 +10,9 @@ use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::visibility;
 
-use super::{Api, unavailable};
+use super::Api;
 use crate::openapi::DocumentsError;
+use crate::queue::rejection::store_rejection;
 
 /// Returns the merged document. Viewers and administrators see all operations.
 pub(super) async fn answer(api: &Api, request: &OwnRequest<'_>) -> Result<Response<Body>, Rejection> {
@@ -28,7 +29,7 @@ pub(super) async fn answer(api: &Api, request: &OwnRequest<'_>) -> Result<Respon
         merged.map_err(|error| match error {
             DocumentsError::NoFunction => Rejection::NotFound,
             DocumentsError::NoMemory => Rejection::TooManyConnections,
-            DocumentsError::Store(error) => unavailable(error),
+            DocumentsError::Store(error) => store_rejection(error),
         })
     };
     // Merging takes up to a second of CPU time, so its concurrency is limited.

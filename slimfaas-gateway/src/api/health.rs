@@ -48,7 +48,7 @@ mod tests {
     #[tokio::test]
     async fn an_impaired_gateway_is_ready_and_reports_what_is_unavailable() {
         let readiness = Readiness::default();
-        readiness.impair(Some("nothing is stored"));
+        readiness.impair(Some("nothing is stored".to_owned()));
         let response = ready(&readiness, None);
         assert_eq!(response.status(), StatusCode::OK);
         let body = response.into_body().collect().await.expect("a body in memory").to_bytes();

@@ -29,10 +29,11 @@ use slimfaas_table::cluster::logs::{LogError, LogReader};
 use slimfaas_telemetry::trace::TraceContext;
 
 use self::request::JobRequest;
-use super::{Api, BlockingWork, json, no_content, text, unavailable};
+use super::{Api, BlockingWork, json, no_content, text};
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::{Jobs, JobsError};
 use crate::jobs::resolve::{Requester, resolve};
+use crate::queue::rejection::store_rejection;
 
 /// Lists unknown fields of the body.
 const IGNORED: HeaderName = HeaderName::from_static("slimfaas-ignored-fields");
@@ -135,11 +136,8 @@ pub(super) async fn serve(
         Bytes::new()
     };
     let trace = if route.action == JobAction::Run { request.begin_send(route.name) } else { None };
-    let answer = match &api.jobs {
-        // Jobs exist, but the store is corrupt.
-        None if api.readiness.impairment().is_some() => Err(Rejection::QueueUnavailable),
-        jobs => answer(jobs.as_ref(), &api.logs, &api.reads, JobCall { route, caller, is_admin, body, trace }).await,
-    };
+    let call = JobCall { route, caller, is_admin, body, trace };
+    let answer = answer(api.jobs.as_ref(), &api.logs, &api.reads, call).await;
     let response = answer.unwrap_or_else(Rejection::into_response);
     if let Some(StoredRun(run)) = response.extensions().get() {
         request.end_send(run.to_string());
@@ -163,7 +161,8 @@ async fn answer(
     }
     let reader = jobs.clone();
     if call.route.action == JobAction::StatusAll {
-        return reads.run(move || views::status(&reader)).await.map(|all| json(&all));
+        let status = move || Ok(views::status(&reader, &reader.store.jobs().map_err(store_rejection)?));
+        return reads.run(status).await.map(|all| json(&all));
     }
     let id = named(jobs, call.route.name)?;
     let definition = jobs.definitions.find(&id);
@@ -195,7 +194,7 @@ async fn answer(
         JobAction::Unschedule(schedule) => {
             permitted()?;
             let schedule = ScheduleId::parse(schedule).ok_or(Rejection::NotFound)?;
-            let view = reads.run(move || reader.store.jobs().map_err(unavailable)).await;
+            let view = reads.run(move || reader.store.jobs().map_err(store_rejection)).await;
             let known = view?.schedules.remove(&schedule);
             // Schedules of a definition cannot be deleted.
             found(known.is_some_and(|known| known.job == id && !known.spec.is_empty()))?;
@@ -246,7 +245,7 @@ async fn find_run(
 ) -> Result<(RunId, RunPhase), Rejection> {
     let id = RunId::parse(id).ok_or(Rejection::NotFound)?;
     let store = jobs.store.clone();
-    let run = reads.run(move || store.jobs().map_err(unavailable)).await?.runs.remove(&id);
+    let run = reads.run(move || store.jobs().map_err(store_rejection)).await?.runs.remove(&id);
     let run = run.filter(|run| run.job == *job && !matches!(run.phase, RunPhase::Deleting { .. }));
     run.map(|run| (id, run.phase)).ok_or(Rejection::NotFound)
 }
@@ -322,7 +321,7 @@ async fn read_logs(
             Err(LogError::Unknown) => {}
             Err(error) => {
                 tracing::warn!(%job, run = %id, %error, "failed to read the log of a run");
-                return Err(Rejection::QueueUnavailable);
+                return Err(Rejection::LogUnavailable);
             }
         }
     }
@@ -333,6 +332,6 @@ fn refused(error: JobsError) -> Rejection {
     match error {
         JobsError::Full(limit) => Rejection::QueueFull { limit: Limit::as_str(limit) },
         JobsError::TooLarge(limit) => Rejection::BodyTooLarge { limit },
-        JobsError::Store(error) => unavailable(error),
+        JobsError::Store(error) => store_rejection(error),
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn answer(api: &Api, name: &str, query: Option<&str>) -> Result
         Err(LogError::Refused(reason)) => Err(Rejection::Invalid(reason)),
         Err(error @ LogError::Unavailable(_)) => {
             tracing::warn!(%function, %error, "failed to read the log of a function");
-            Err(Rejection::QueueUnavailable)
+            Err(Rejection::LogUnavailable)
         }
     }
 }

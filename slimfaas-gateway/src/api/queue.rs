@@ -16,8 +16,9 @@ use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
 
-use super::{Api, BlockingWork, json, no_content, unavailable};
+use super::{Api, BlockingWork, json, no_content};
 use crate::history::{History, HistoryKind};
+use crate::queue::rejection::store_rejection;
 
 /// Dead letters per page.
 const PAGE: usize = 100;
@@ -87,6 +88,8 @@ struct AttemptView {
     status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_seconds: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -277,7 +280,7 @@ pub(super) async fn find_anywhere(
     let id = parsed(id)?;
     super::catch_up(store).await?;
     let reader = store.clone();
-    let find = move || match reader.queued_request(id).map_err(unavailable)? {
+    let find = move || match reader.queued_request(id).map_err(store_rejection)? {
         Some(found) => Ok(FoundRequest::of(&found, view(&found))),
         None => {
             let ended = reader.ended(id).ok_or(Rejection::NotFound)?;
@@ -288,7 +291,7 @@ pub(super) async fn find_anywhere(
 }
 
 fn depths(store: &Store, function: &FunctionId) -> Result<Depths, Rejection> {
-    let oldest = store.oldest_ready_ms(function).map_err(unavailable)?;
+    let oldest = store.oldest_ready_ms(function).map_err(store_rejection)?;
     let queue = store.queue(function).unwrap_or_default();
     Ok(Depths {
         name: function.name.to_string(),
@@ -311,7 +314,7 @@ fn parsed(id: &str) -> Result<RequestId, Rejection> {
 }
 
 fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
-    let found = store.queued_request(id).map_err(unavailable)?;
+    let found = store.queued_request(id).map_err(store_rejection)?;
     found.filter(|found| found.function == *function).ok_or(Rejection::NotFound)
 }
 
@@ -325,7 +328,7 @@ fn queued_request(store: &Store, function: &FunctionId, id: RequestId) -> Result
 
 fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
-    let request = store.request(found.id).map_err(unavailable)?;
+    let request = store.request(found.id).map_err(store_rejection)?;
     let request = request.and_then(|bytes| RequestPayload::decode(bytes).ok()).map(request_view);
     Ok(QueuedRequestView { request, ..view(&found) })
 }
@@ -338,12 +341,12 @@ fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
 }
 
 fn dead_letters(store: &Store, function: &FunctionId, cursor: u64) -> Result<Page, Rejection> {
-    let (found, next) = store.dead_letters(function, cursor, PAGE).map_err(unavailable)?;
+    let (found, next) = store.dead_letters(function, cursor, PAGE).map_err(store_rejection)?;
     Ok(Page { dead_letters: found.iter().map(view).collect(), next })
 }
 
 async fn command(store: &Store, command: Command) -> Result<Reply, Rejection> {
-    store.propose(command, TIMEOUT).await.map_err(unavailable)
+    store.propose(command, TIMEOUT).await.map_err(store_rejection)
 }
 
 /// Changes one dead letter, unless another request has just done so.
@@ -396,7 +399,8 @@ fn view(found: &RequestRecord) -> QueuedRequestView {
 
 fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     let (outcome, status, error) = match &attempt.end {
-        AttemptEnd::Status(status) => ("Status", Some(*status), None),
+        AttemptEnd::Status(status) | AttemptEnd::RetryAfter { status, .. } => ("Status", Some(*status), None),
+        AttemptEnd::Redirected { status, error } => ("Status", Some(*status), Some(error.clone())),
         AttemptEnd::TimedOut => ("TimedOut", None, None),
         AttemptEnd::Failed(error) => ("Failed", None, Some(error.clone())),
         AttemptEnd::Returned => ("Returned", None, None),
@@ -412,6 +416,10 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
         outcome,
         status,
         error,
+        retry_after_seconds: match attempt.end {
+            AttemptEnd::RetryAfter { delay_ms, .. } => Some(delay_ms.div_ceil(1000)),
+            _ => None,
+        },
     }
 }
 

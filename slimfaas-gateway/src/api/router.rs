@@ -11,7 +11,7 @@ use slimfaas_proxy::router::allow;
 use super::assets::DashboardFile;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
-use super::{Api, documents, health, history, jobs, logs, page, queue, status, wake};
+use super::{Api, documents, health, history, jobs, logs, page, queue, status, store, wake};
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +26,8 @@ pub(super) enum ApiRoute<'a> {
     Status { name: &'a str },
     History { name: &'a str },
     Logs { name: &'a str },
+    StoreStatus,
+    StoreBackup,
     WakeAll,
     Wake { name: &'a str },
     QueuedRequest { id: &'a str },
@@ -49,6 +51,8 @@ impl<'a> ApiRoute<'a> {
             ["status-functions"] => (READ, Self::StatusAll),
             ["status-functions-stream"] => ("GET", Self::StatusStream),
             ["wake-functions"] => ("GET, POST", Self::WakeAll),
+            ["store", "status"] => ("GET", Self::StoreStatus),
+            ["store", "backup"] => ("GET", Self::StoreBackup),
             // Names are never empty.
             [_, "", ..] => return Err(Rejection::NotFound),
             ["status-function", name] => (READ, Self::Status { name }),
@@ -77,6 +81,7 @@ impl<'a> ApiRoute<'a> {
             | Self::History { .. }
             | Self::QueuedRequest { .. } => false,
             Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
+            Self::StoreStatus | Self::StoreBackup => true,
             Self::Queue(route) => route.action.needs_administrator(),
             Self::Job(route) => route.action.needs_administrator(),
         }
@@ -118,6 +123,8 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
             let changes = query.is_some_and(|query| query.split('&').any(|pair| pair == "changes=true"));
             api.stream.open(request.client(), api.tokens.access(head), changes)
         }
+        ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
+        ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
         ApiRoute::WakeAll => Ok(wake::all(api)),
         ApiRoute::Wake { name } => wake::one(api, name),
         ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. } if !api.tokens.is_authorized(head) => {
@@ -143,6 +150,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
 /// other callers, the history of a function names its callers, and its log may contain anything.
 fn is_confidential(path: &str) -> bool {
     path.starts_with("/async-functions/")
+        || path.starts_with("/store/")
         || path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'))
 }
 

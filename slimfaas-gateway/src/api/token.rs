@@ -12,7 +12,7 @@ use http::{HeaderMap, header, request};
 use rand::RngCore as _;
 use slimfaas_config::Config;
 use slimfaas_model::caller::Access;
-use slimfaas_runtime::drain;
+use slimfaas_runtime::{drain, workers};
 use subtle::ConstantTimeEq;
 
 /// Minimum token length; shorter tokens can be guessed and are ignored. `openssl rand -base64 32` makes 44 characters.
@@ -88,11 +88,15 @@ impl RoleToken {
     /// Reloads the file until `end`, so that a changed Secret applies without a restart.
     pub(crate) async fn follow(self: Arc<Self>, mut end: drain::Watch) {
         while tokio::time::timeout(READ_EVERY, end.signaled()).await.is_err() {
-            self.refresh();
+            let token = Arc::clone(&self);
+            tokio::select! {
+                () = end.signaled() => return,
+                read = tokio::task::spawn_blocking(move || token.refresh()) => workers::unless_panicked(read),
+            };
         }
     }
 
-    /// Reloads the file. This blocks, so it must not run on a traffic thread.
+    /// Reloads the file. Blocks.
     fn refresh(&self) {
         let read = self.read();
         let token = read.as_deref().unwrap_or_default();

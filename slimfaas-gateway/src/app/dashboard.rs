@@ -76,7 +76,7 @@ pub(super) fn status(
             ClusterSource::Kubernetes if source.identities.is_none() => || "address",
             ClusterSource::Kubernetes => || if net::kernel_identifies_callers() { "kernel" } else { "address" },
         },
-        store_directory: config.store_directory.clone(),
+        volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };
     let (stream, worker) = stream::channel(sources, &config.dashboard);

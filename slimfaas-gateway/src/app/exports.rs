@@ -12,6 +12,7 @@ use crate::app::BuildError;
 pub(super) fn open(
     config: &Config,
     metrics: &Arc<Metrics>,
+    bytes_max: usize,
 ) -> Result<(Option<Arc<Tracer>>, Option<Exporter>), BuildError> {
     let stats = Arc::default();
     let tracer = config.otlp.traces.as_ref().map(|_target| Arc::new(Tracer::new(&config.otlp, &stats)));
@@ -20,7 +21,8 @@ pub(super) fn open(
     if config.cluster == ClusterSource::Kubernetes {
         resource.extend([("k8s.namespace.name", namespace), ("k8s.pod.name", name)]);
     }
-    let exporter = Exporter::new(&config.otlp, &resource, tracer.clone(), Arc::clone(metrics), Arc::clone(&stats))?;
+    let exporter =
+        Exporter::new(&config.otlp, &resource, tracer.clone(), Arc::clone(metrics), Arc::clone(&stats), bytes_max)?;
     if exporter.is_some() {
         metrics.add_exports(&stats)?;
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use slimfaas_config::Config;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::{JobCounts, JobDepths};
+use slimfaas_store::Store;
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_telemetry::metrics::{JobMetricsSource, Metrics, MetricsError};
 use slimfaas_telemetry::tracer::Tracer;
@@ -36,6 +37,7 @@ pub(super) fn open(
         definitions: Definitions::new(configured, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
         limits: config.jobs,
+        spec_bytes: asynchronous.budgets.process.job_specs,
         stats: Arc::default(),
         tracer: tracer.cloned(),
     };
@@ -47,7 +49,7 @@ impl JobMetricsSource for Jobs {
     fn depths(&self) -> Vec<JobDepths> {
         let mut of_jobs: BTreeMap<FunctionId, JobDepths> = BTreeMap::new();
         // Failures of the store are reported elsewhere.
-        for run in self.store.jobs().unwrap_or_default().runs.into_values() {
+        for run in self.store.try_read(Store::jobs).unwrap_or_default().runs.into_values() {
             let depths = of_jobs.entry(run.job.clone()).or_insert_with(|| JobDepths {
                 job: run.job.name.to_string(),
                 namespace: run.job.namespace.to_string(),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
@@ -15,7 +16,7 @@ use slimfaas_ebpf::contract::Key;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::identity::keys;
 use slimfaas_model::identity::table::IdentityTable;
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_runtime::drain;
@@ -43,6 +44,10 @@ pub struct FunctionSource {
     pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
     /// The other gateways; `None` if this one runs alone.
     pub(crate) peers: Option<Peers>,
+    /// Takes the store that this gateway leads; `None` if the cluster keeps no record of it.
+    pub(crate) led_store: Option<watch::Sender<Option<StoreRecord>>>,
+    /// Time from SIGTERM to SIGKILL, if known.
+    pub(crate) grace_period: Option<Duration>,
     /// Runs until the signal, then stops what the cluster started. The process is not ready until the functions are
     /// known.
     pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> ClusterFuture<'static, ()> + Send>,
@@ -88,6 +93,7 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
         token::create_file(&path).map_err(|source| StateError::Io { path: path.clone(), source })?;
         config.admin_token_file = Some(path);
     }
+    config.store_is_ephemeral |= !manifest.state.persistent && config.store_directory.is_none();
     let configs: Vec<Config> = (0..manifest.nodes).map(|node| local_node(node, &manifest, &config)).collect();
     let table = Table::new(&config.namespace);
     // Ends child processes with this one; optional.
@@ -109,6 +115,8 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
             identities: None,
             dependency_changes: Some(cluster.dependency_changes()),
             peers: (configs.len() > 1).then(|| local_peers(node, &configs, &keys)),
+            led_store: None,
+            grace_period: None,
             worker: Box::new(run),
             cluster: Arc::<LocalCluster>::clone(&cluster),
         }
@@ -118,7 +126,7 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
 }
 
 /// The configuration of one node, counted from 0.
-fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
+pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     let mut config = config.clone();
     config.listen.ports = vec![manifest.node_http_port + node];
     if node == 0 {
@@ -195,6 +203,8 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         dependency_changes: None,
         // The configuration requires a key for nodes.
         peers: config.peer.key_file.as_ref().filter(|_| !config.peer.nodes.is_empty()).map(peers),
+        led_store: None,
+        grace_period: None,
         worker: Box::new(|_readiness, mut end| {
             Box::pin(async move {
                 tokio::select! {
@@ -208,12 +218,13 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     Ok((source, functions.warnings))
 }
 
-/// Connects to the Kubernetes API, whose workloads are the functions.
+/// Connects to the Kubernetes API, whose workloads are the functions. Completes `config` with the size and the lifetime
+/// of the store's volume, from the pod's own spec.
 ///
 /// # Errors
 ///
 /// Fails if the identity salt or URL template is invalid, or no API client can be created.
-pub async fn kubernetes(config: &Config) -> Result<FunctionSource, KubernetesError> {
+pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
     let table = Table::new(&config.namespace);
     let salt = config.identity_salt_file.as_deref().map(read_salt).transpose()?;
     let options = KubeOptions {
@@ -226,6 +237,14 @@ pub async fn kubernetes(config: &Config) -> Result<FunctionSource, KubernetesErr
         shares_key: config.peer.key_file.is_none(),
     };
     let cluster = KubeCluster::connect(options, Arc::clone(&table)).await?;
+    let pod = match &config.store_directory {
+        Some(dir) => cluster.read_own_pod(dir).await,
+        None => None,
+    };
+    if let Some(pod) = pod {
+        config.store_volume_bytes = config.store_volume_bytes.into_iter().chain(pod.volume_bytes).min();
+        config.store_is_ephemeral |= pod.is_ephemeral;
+    }
     let running = Arc::clone(&cluster);
     Ok(FunctionSource {
         table,
@@ -248,6 +267,8 @@ pub async fn kubernetes(config: &Config) -> Result<FunctionSource, KubernetesErr
             lists_only_running: true,
             share_table: false,
         }),
+        led_store: Some(cluster.led_store()),
+        grace_period: pod.and_then(|pod| pod.grace_period),
         worker: Box::new(move |readiness, end| {
             // Before the first poll, so that the process is never ready too early.
             let listed = readiness.block("the first list of functions and pods from the API server");

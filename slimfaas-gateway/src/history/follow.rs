@@ -1,6 +1,7 @@
 //! The history worker: records queue changes and errors, and saves the history periodically.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,8 @@ use slimfaas_scaler::explain::FunctionState;
 use slimfaas_store::Store;
 use slimfaas_table::cluster::Cluster;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::record::FunctionRecord;
 use super::{History, file};
@@ -30,6 +33,9 @@ const SWEEP_TICKS: u32 = 6;
 /// Ticks between saves: five minutes.
 const SAVE_TICKS: u32 = 30;
 
+/// Maximum wait for the file to be read or written, as the disk may hang.
+const FILE_TIMEOUT: Duration = Duration::from_secs(5);
+
 impl History {
     /// Records until `end`, then saves the history in `dir`. Without `dir`, nothing is persisted.
     pub(crate) async fn run(
@@ -44,6 +50,7 @@ impl History {
         let mut applied = store.as_ref().map(Store::applied);
         let (mut ticks, mut next_tick) = (0_u32, clock::now() + TICK);
         let (mut last_scan, mut outdated) = (clock::now(), true);
+        let (mut node, mut writing) = (None, JoinSet::new());
         loop {
             tokio::select! {
                 biased;
@@ -56,23 +63,29 @@ impl History {
                         self.sweep();
                     }
                     if ticks.is_multiple_of(SAVE_TICKS) {
-                        self.write(file.clone()).await;
+                        self.write(file.clone(), &mut writing).await;
                     }
                 }
                 () = clock::until(Some(last_scan + QUEUE_SCAN_INTERVAL)), if outdated => {
                     (last_scan, outdated) = (clock::now(), false);
                     if let Some(store) = &store {
-                        self.follow_queues(store);
+                        self.follow_queues(store, &mut node);
                     }
                 }
                 () = changed(&mut applied), if !outdated => outdated = true,
             }
         }
         self.sweep();
-        self.write(file).await;
+        self.write(file, &mut writing).await;
     }
 
-    fn follow_queues(&self, store: &Store) {
+    /// Records the changes since the last scan. `scanned` is the id of the store's node then, if its files were open.
+    fn follow_queues(&self, store: &Store, scanned: &mut Option<u64>) {
+        let is_open = store.applied().borrow().is_some();
+        let node = is_open.then(|| store.me().node);
+        if std::mem::replace(scanned, node) != node {
+            self.records.lock().functions.values_mut().for_each(FunctionRecord::forget_queue);
+        }
         let queues: BTreeMap<_, _> = store.queues().into_iter().map(|queue| (queue.id.clone(), queue)).collect();
         let now = clock::unix_millis();
         let view = Arc::clone(&self.table.view());
@@ -104,8 +117,8 @@ impl History {
     async fn read(&self, file: Option<PathBuf>) {
         let Some(path) = file else { return };
         let shown = path.display().to_string();
-        let read = tokio::task::spawn_blocking(move || file::read(&path)).await;
-        match read {
+        let read = timeout(FILE_TIMEOUT, tokio::task::spawn_blocking(move || file::read(&path))).await;
+        match read.unwrap_or_else(|elapsed| Ok(Err(elapsed.into()))) {
             Ok(Ok(functions)) => self.restore(functions.unwrap_or_default()),
             Ok(Err(error)) => {
                 tracing::warn!(%error, file = shown, "failed to read the history of functions; starting with an empty one");
@@ -115,13 +128,19 @@ impl History {
         }
     }
 
-    async fn write(&self, file: Option<PathBuf>) {
-        let Some(path) = file else { return };
+    /// Saves the history, unless `writing` still has an earlier write.
+    async fn write(&self, file: Option<PathBuf>, writing: &mut JoinSet<io::Result<()>>) {
+        let _ended_late = writing.try_join_next();
+        let Some(path) = file.filter(|_| writing.is_empty()) else { return };
         let functions = self.records.lock().functions.iter().map(|(id, record)| (id.clone(), record.clone())).collect();
         let shown = path.display().to_string();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file::write(&path, functions)).await {
-            tracing::warn!(%error, file = shown, "failed to write the history of functions; a restart will lose it");
-        }
+        writing.spawn_blocking(move || file::write(&path, functions));
+        let error = match timeout(FILE_TIMEOUT, writing.join_next()).await {
+            Ok(Some(Ok(Err(error)))) => error,
+            Ok(_written_or_panicked) => return,
+            Err(elapsed) => elapsed.into(),
+        };
+        tracing::warn!(%error, file = shown, "failed to write the history of functions; a restart will lose it");
     }
 }
 

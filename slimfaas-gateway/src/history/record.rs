@@ -244,6 +244,11 @@ impl FunctionRecord {
         }
     }
 
+    /// Makes the next reading of the queue a baseline, which records no event.
+    pub(super) fn forget_queue(&mut self) {
+        self.queue = None;
+    }
+
     pub(super) fn queue(&self) -> QueueSummary {
         self.queue.map(|queue| queue.summary).unwrap_or_default()
     }

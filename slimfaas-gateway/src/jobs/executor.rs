@@ -9,10 +9,10 @@ use std::time::Duration;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
 use slimfaas_runtime::clock;
-use slimfaas_store::StoreError;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
-use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
+use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::{Store, StoreError};
 use slimfaas_table::cluster::jobs::{JobError, RunName, RunToStart};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
 use slimfaas_telemetry::tracer::Message;
@@ -24,7 +24,7 @@ use super::trace;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum wait for a majority to confirm that this node's state is current.
-pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The action failed, and is to be repeated after a pause.
 pub(super) struct RetryLater;
@@ -36,7 +36,7 @@ impl From<StoreError> for RetryLater {
 }
 
 pub(super) async fn propose(jobs: &Jobs, command: JobCommand) -> Result<(), RetryLater> {
-    let ending = EndingRun::of(jobs, &command);
+    let ending = EndingRun::of(jobs, &command).await;
     match jobs.store.propose(Command::Job(command.clone()), PROPOSE_TIMEOUT).await? {
         Reply::Done => {
             record(jobs, &command);
@@ -81,8 +81,14 @@ fn record(jobs: &Jobs, command: &JobCommand) {
     }
 }
 
-pub(super) fn spec_of(jobs: &Jobs, id: RunId) -> Result<Option<RunSpec>, StoreError> {
-    let text = jobs.store.job_spec(id)?;
+/// Reads the runs and schedules once a majority has confirmed that this node's state is current.
+pub(super) async fn current_view(store: &Store) -> Result<JobsView, StoreError> {
+    store.catch_up(CATCH_UP_TIMEOUT).await?;
+    store.read_async(Store::jobs).await
+}
+
+pub(super) async fn spec_of(jobs: &Jobs, id: RunId) -> Result<Option<RunSpec>, StoreError> {
+    let text = jobs.store.read_async(move |store| store.job_spec(id)).await?;
     Ok(text.map(|text| serde_json::from_slice(&text).unwrap_or_default()))
 }
 
@@ -100,8 +106,7 @@ pub(super) async fn execute(
         ClusterAction::Check => return check(jobs, &name, has_ended).await,
         ClusterAction::Unsuspend => jobs.runner.unsuspend(&name, held).await,
         ClusterAction::Remove => {
-            jobs.store.catch_up(CATCH_UP_TIMEOUT).await?;
-            let view = jobs.store.jobs()?;
+            let view = current_view(&jobs.store).await?;
             // The run may have been seen in the cluster before this node's state had it.
             if matches!(
                 view.runs.get(&name.id),
@@ -123,11 +128,10 @@ pub(super) async fn execute(
 
 /// Creates a run in the cluster if the majority still wants it.
 async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
-    jobs.store.catch_up(CATCH_UP_TIMEOUT).await?;
-    let view = jobs.store.jobs()?;
+    let view = current_view(&jobs.store).await?;
     let Some(run) = view.runs.get(&name.id) else { return Ok(()) };
     let RunPhase::Started { at_ms, is_created: false } = run.phase else { return Ok(()) };
-    let Some(mut spec) = spec_of(jobs, name.id)? else { return Ok(()) };
+    let Some(mut spec) = spec_of(jobs, name.id).await? else { return Ok(()) };
     if jobs.tracer.is_some() {
         trace::hand_over(name.id, &mut spec);
     }
@@ -171,11 +175,11 @@ struct EndingRun {
 
 impl EndingRun {
     /// Captures the run that `command` ends. Returns `None` for other commands, and for runs without a trace.
-    fn of(jobs: &Jobs, command: &JobCommand) -> Option<Self> {
+    async fn of(jobs: &Jobs, command: &JobCommand) -> Option<Self> {
         let JobCommand::Finish { id, end } = command else { return None };
         jobs.tracer.as_ref()?;
-        let spec = spec_of(jobs, *id).ok()??;
-        let run = jobs.store.jobs().ok()?.runs.remove(id)?;
+        let spec = spec_of(jobs, *id).await.ok()??;
+        let run = jobs.store.read_async(Store::jobs).await.ok()?.runs.remove(id)?;
         let started_ms = run.started_ms()?;
         let message = Message { destination: run.job.name, id: Some(id.to_string()), attempt: 1, function: None };
         let has_failed = matches!(end, RunEnd::Failed(_));

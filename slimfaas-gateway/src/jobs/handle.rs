@@ -25,6 +25,9 @@ use super::trace;
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Approximate size in bytes of a run's or schedule's rows, without its spec.
+const ROW_BYTES: u64 = 256;
+
 /// Handle that creates and deletes runs and schedules. Cheap to clone.
 #[derive(Clone)]
 pub struct Jobs {
@@ -36,6 +39,8 @@ pub struct Jobs {
     pub runner: Arc<dyn JobRunner>,
     /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
+    /// Bytes for the specs of queued runs. Those of schedules get a quarter as much.
+    pub spec_bytes: u64,
     /// Counters for metrics.
     pub stats: Arc<JobStats>,
     /// Tracer of runs; `None` if no traces are exported.
@@ -120,8 +125,8 @@ impl Jobs {
         requester: Requester,
     ) -> Result<ScheduleId, JobsError> {
         let (id, spec) = (ScheduleId::new(clock::unix_millis(), entropy()), self.encoded(request)?);
-        let (job_max, total_max) =
-            (requester.share(self.limits.schedules_per_job), requester.share(self.limits.schedules));
+        let job_max = requester.share(self.limits.schedules_per_job);
+        let total_max = requester.share(self.limits.schedules.min(fitting(&spec, self.spec_bytes / 4)));
         self.propose(JobCommand::Schedule { id, job: job.clone(), spec, job_max, total_max }).await?;
         Ok(id)
     }
@@ -142,13 +147,14 @@ impl Jobs {
         if let Some(sender) = sender(id) {
             trace::store(&mut spec, &sender);
         }
+        let encoded = self.encoded(&spec)?;
         Ok(NewRun {
             id,
             job: job.clone(),
             ttl_ms: u64::from(spec.ttl_seconds) * 1000,
-            spec: self.encoded(&spec)?,
             job_max: requester.share(self.limits.waiting_per_job),
-            total_max: requester.share(self.limits.waiting),
+            total_max: requester.share(self.limits.waiting.min(fitting(&encoded, self.spec_bytes))),
+            spec: encoded,
         })
     }
 
@@ -178,6 +184,12 @@ impl Requester {
     }
 }
 
+/// Returns how many specs of this size fit `bytes`, and at least one. As the limit in a command, it lets the n-th spec
+/// take `bytes / n` at most, which bounds the total on all nodes alike.
+fn fitting(spec: &[u8], bytes: u64) -> u32 {
+    u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES)).unwrap_or(u32::MAX).max(1)
+}
+
 fn entropy() -> [u8; 10] {
     let mut entropy = [0; 10];
     Entropy.fill_bytes(&mut entropy);
@@ -187,6 +199,11 @@ fn entropy() -> [u8; 10] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fewer_large_specs_fit_than_small_ones() {
+        assert_eq!([256, 4864, 30_000].map(|bytes| fitting(&vec![0; bytes], 20 << 10)), [40, 4, 1]);
+    }
 
     #[test]
     fn reserves_a_quarter_for_callers_from_inside() {

@@ -8,8 +8,7 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec};
-
-use super::quantity;
+use slimfaas_model::quantity;
 
 /// Maximum number of arguments, variables or dependencies of one run; their total size has a separate limit.
 pub(crate) const ENTRIES_MAX: usize = 1000;

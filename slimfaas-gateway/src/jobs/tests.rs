@@ -82,7 +82,8 @@ impl Fixture {
             JobLimits { request_bytes: 1000, waiting_per_job: 10, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), self.processes.jobs(), "default");
         let runner: Arc<dyn JobRunner> = Arc::<LocalCluster>::clone(&self.processes);
-        Jobs { store: self.stores.store(node), definitions, runner, limits, stats: Arc::default(), tracer: None }
+        let store = self.stores.store(node);
+        Jobs { store, definitions, runner, limits, spec_bytes: u64::MAX, stats: Arc::default(), tracer: None }
     }
 
     fn start_worker(&mut self, node: &'static str) {

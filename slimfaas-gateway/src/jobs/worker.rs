@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 
 use super::actions::{self, ClusterAction, DueSchedule, RunActions, RunsInput};
-use super::executor::{self, CATCH_UP_TIMEOUT, RetryLater, propose, spec_of};
+use super::executor::{self, RetryLater, current_view, propose, spec_of};
 use super::handle::{JobStats, Jobs};
 use super::resolve::{Requester, resolve, resolve_configured};
 use super::trace::span_of;
@@ -130,8 +130,8 @@ impl JobsWorker {
     /// Executes the actions that are due, and returns the time until the next pass.
     async fn reconcile(&mut self) -> Result<Duration, StoreError> {
         let store = self.jobs.store.clone();
-        store.catch_up(CATCH_UP_TIMEOUT).await?;
-        let view = store.jobs()?;
+        let view = current_view(&store).await?;
+        self.note_dependencies(&view).await?;
         let mut commands = Vec::new();
         let mut sleep = RETRY_DELAY;
         if store.is_time_settled() {
@@ -145,7 +145,7 @@ impl JobsWorker {
         }
         let seen = self.jobs.runner.runs().borrow().clone();
         if let Some(seen) = seen {
-            let actions = self.for_runs(&view, &seen)?;
+            let actions = self.for_runs(&view, &seen);
             let expiry = actions.next_expiry_ms.map(|at| Duration::from_millis(at.saturating_sub(store.time_ms())));
             sleep = sleep.min(expiry.unwrap_or(SLEEP_MAX)).min(self.sleep_for_runs());
             commands.extend(actions.commands);
@@ -165,9 +165,8 @@ impl JobsWorker {
         log.map_or_else(clock::utc, |log| log.min(clock::utc()))
     }
 
-    fn for_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> Result<RunActions, StoreError> {
+    fn for_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> RunActions {
         let now = clock::now();
-        self.note_dependencies(view)?;
         self.failed.retain(|id, _| view.runs.contains_key(id) || seen.contains_key(id));
         self.done.retain(|_, (_, until)| *until > now);
         let created =
@@ -188,7 +187,7 @@ impl JobsWorker {
             without.extend(queued.filter(|(_, run)| !concurrency.contains_key(&run.job)).map(|(id, _)| *id));
         }
         let unsatisfiable = actions::lasting(&mut self.unsatisfiable, &without, now, UNSATISFIABLE_AFTER);
-        Ok(actions::for_runs(&RunsInput {
+        actions::for_runs(&RunsInput {
             view,
             seen,
             now_ms: self.jobs.store.time_ms(),
@@ -197,7 +196,7 @@ impl JobsWorker {
             busy: &busy,
             missing: &missing,
             unsatisfiable: &unsatisfiable,
-        }))
+        })
     }
 
     /// Returns the time until a missing run is checked, a request is retried, or dependencies are marked as called.
@@ -215,12 +214,12 @@ impl JobsWorker {
         until.chain(keep_awake).min().unwrap_or(SLEEP_MAX)
     }
 
-    fn note_dependencies(&mut self, view: &JobsView) -> Result<(), StoreError> {
+    async fn note_dependencies(&mut self, view: &JobsView) -> Result<(), StoreError> {
         let matters = |phase: &RunPhase| matches!(phase, RunPhase::Queued | RunPhase::Started { .. });
         self.depends.retain(|id, _| view.runs.get(id).is_some_and(|run| matters(&run.phase)));
-        for (id, _) in view.runs.iter().filter(|(_, run)| matters(&run.phase)) {
-            if !self.depends.contains_key(id) {
-                let names = spec_of(&self.jobs, *id)?.map(|spec| spec.depends_on).unwrap_or_default();
+        for (id, run) in &view.runs {
+            if matters(&run.phase) && !self.depends.contains_key(id) {
+                let names = spec_of(&self.jobs, *id).await?.map(|spec| spec.depends_on).unwrap_or_default();
                 self.depends.insert(*id, names);
             }
         }
@@ -340,7 +339,8 @@ impl JobsWorker {
 /// Everything that a pass depends on.
 struct JobsChanges {
     store: Store,
-    generation: u64,
+    /// Last result of [`Store::jobs_version`]; `None` while the store is unavailable.
+    version: Option<(u64, u64)>,
     applied: watch::Receiver<Option<u64>>,
     runs: watch::Receiver<Option<Arc<SeenRuns>>>,
     definitions: watch::Receiver<Arc<ClusterJobs>>,
@@ -353,7 +353,7 @@ impl JobsChanges {
         let jobs = &worker.jobs;
         Self {
             store: jobs.store.clone(),
-            generation: 0,
+            version: None,
             applied: jobs.store.applied(),
             runs: jobs.runner.runs(),
             definitions: jobs.definitions.changes(),
@@ -364,18 +364,14 @@ impl JobsChanges {
 
     /// Waits for a change, including one of the functions' readiness if `functions` is set.
     async fn any(&mut self, functions: bool) {
-        let Self { store, generation, applied, runs, definitions, table, role } = self;
+        let Self { store, version, applied, runs, definitions, table, role } = self;
         let log = async {
             while applied.changed().await.is_ok() {
-                match store.jobs_generation() {
-                    Ok(now) if now == *generation => tokio::time::sleep(PASS_SPACING).await,
-                    Ok(now) => {
-                        *generation = now;
-                        return;
-                    }
-                    // The store reports its failure itself.
-                    Err(_) => break,
+                let now = store.read_async(Store::jobs_version).await.ok();
+                if std::mem::replace(version, now) != now {
+                    return;
                 }
+                tokio::time::sleep(PASS_SPACING).await;
             }
             std::future::pending().await
         };

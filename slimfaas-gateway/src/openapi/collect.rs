@@ -28,9 +28,6 @@ use super::fetch::{self, FetchError};
 /// Maximum number of concurrent fetches.
 const FETCH_CONCURRENCY: usize = 4;
 
-/// Maximum total size of the stored documents, in bytes.
-const TOTAL_BYTES_MAX: u64 = 64 << 20;
-
 /// Minimum delay before a request for documents retries a failed fetch.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
@@ -52,7 +49,7 @@ struct LastFetch {
 enum CollectError {
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    #[error("the stored documents would exceed {} MiB", TOTAL_BYTES_MAX >> 20)]
+    #[error("the stored documents would exceed their budget: give the gateways more memory or larger volumes")]
     Full,
     #[error("the document could not be stored")]
     Store(#[from] StoreError),
@@ -61,6 +58,8 @@ enum CollectError {
 impl ApiDocuments {
     /// Triggers the fetches that are due, and waits briefly for them.
     pub(crate) async fn refresh(&self) {
+        // Reading the documents reports a failure.
+        timeout(REFRESH_TIMEOUT, self.store.opened()).await.ok();
         let mut request = 0;
         self.wanted.send_modify(|count| {
             *count += 1;
@@ -73,8 +72,8 @@ impl ApiDocuments {
 
     /// Returns the size and limit of the stored documents in bytes, for metrics.
     pub(crate) fn budget(&self) -> BudgetState {
-        let used = self.store.document_totals().map_or(0, |totals| totals.bytes);
-        BudgetState { used, limit: TOTAL_BYTES_MAX, ..BudgetState::default() }
+        let used = self.store.try_read(Store::document_totals).map_or(0, |totals| totals.bytes);
+        BudgetState { used, limit: self.limits.stored_documents, ..BudgetState::default() }
     }
 
     /// Collects documents for as long as it is polled.
@@ -83,8 +82,16 @@ impl ApiDocuments {
         let (mut fetches, mut due) = (BTreeMap::<FunctionId, LastFetch>::new(), BTreeSet::new());
         let mut running = JoinSet::new();
         let (mut generation, mut previous) = (0, 0);
-        let had_documents = self.store.document_totals().is_ok_and(|totals| totals.generation > 0);
+        let (mut problems, mut known_node, mut had_documents) = (self.store.problems(), None, false);
         loop {
+            // The node's id is new after a restore or a reset, which replace the stored documents.
+            let node = Some(self.store.me().node);
+            if node != known_node
+                && let Ok(totals) = self.store.read_async(Store::document_totals).await
+            {
+                (known_node, had_documents) = (node, totals.generation > 0);
+                fetches.clear();
+            }
             let request = *wanted.borrow_and_update();
             let changed = self.table.changed_since(&mut generation).filter(|_| request == previous);
             previous = request;
@@ -97,7 +104,7 @@ impl ApiDocuments {
                 let Some(function) = self.table.view().function(&id).cloned() else { continue };
                 let endpoints = function.endpoints.iter().map(|endpoint| endpoint.id).collect();
                 fetches.insert(id, LastFetch { endpoints, failed: None });
-                running.spawn(fetch_document(function));
+                running.spawn(fetch_document(function, self.limits.parsed_document));
             }
             if running.is_empty() {
                 self.handled.send_replace(request);
@@ -112,7 +119,8 @@ impl ApiDocuments {
                         last.failed = Some(clock::now());
                     }
                 }
-                // Both senders live as long as `self`.
+                // The senders live as long as `self`.
+                _ = problems.changed() => {}
                 _ = wanted.changed() => {}
                 _ = changes.changed() => {}
             }
@@ -165,18 +173,19 @@ impl ApiDocuments {
     }
 
     async fn keep(&self, function: &FunctionId, text: Vec<u8>) -> Result<(), CollectError> {
-        let previous = self.store.document(function)?;
+        let id = function.clone();
+        let previous = self.store.read_async(move |store| store.document(&id)).await?;
         if previous.as_ref() == Some(&text) {
             return Ok(());
         }
         let previous_bytes = previous.map_or(0, |previous| previous.len() as u64);
-        let has_room = || {
-            let others = self.store.document_totals()?.bytes.saturating_sub(previous_bytes);
-            Ok::<_, StoreError>(others + text.len() as u64 <= TOTAL_BYTES_MAX)
+        let (bytes, limit) = (text.len() as u64, self.limits.stored_documents);
+        let has_room = move |store: &Store| {
+            store.document_totals().map(|totals| totals.bytes.saturating_sub(previous_bytes) + bytes <= limit)
         };
-        if !has_room()? {
+        if !self.store.read_async(has_room).await? {
             self.remove_orphans().await?;
-            if !has_room()? {
+            if !self.store.read_async(has_room).await? {
                 return Err(CollectError::Full);
             }
         }
@@ -198,7 +207,7 @@ impl ApiDocuments {
     /// Removes the documents of deleted functions. Runs only when space is short, since a function may be absent just
     /// for the duration of an update.
     async fn remove_orphans(&self) -> Result<(), StoreError> {
-        for function in self.store.document_owners()? {
+        for function in self.store.read_async(Store::document_owners).await? {
             if self.table.view().function(&function).is_none() {
                 propose(&self.store, DocumentCommand::Remove { function }).await?;
             }
@@ -207,9 +216,9 @@ impl ApiDocuments {
     }
 }
 
-async fn fetch_document(function: Arc<Function>) -> (FunctionId, Result<Vec<u8>, FetchError>) {
+async fn fetch_document(function: Arc<Function>, memory: usize) -> (FunctionId, Result<Vec<u8>, FetchError>) {
     let fetched = match function.endpoints.first() {
-        Some(endpoint) => fetch::fetch(endpoint, &function.spec.api_document).await,
+        Some(endpoint) => fetch::fetch(endpoint, &function.spec.api_document, memory).await,
         None => Err(FetchError::NotFound),
     };
     (function.id.clone(), fetched)

@@ -49,11 +49,16 @@ pub(super) struct ApiDocument {
 
 impl ApiDocument {
     pub(super) fn read(text: &[u8]) -> Result<Self, InvalidDocument> {
-        parse(text).and_then(Self::new)
+        parse(text, TREE_BYTES_MAX).and_then(Self::new)
     }
 
-    pub(super) fn new(mut document: Value) -> Result<Self, InvalidDocument> {
-        let copies = CopyBudget::new(TREE_BYTES_MAX / 4);
+    pub(super) fn new(document: Value) -> Result<Self, InvalidDocument> {
+        Self::within(document, TREE_BYTES_MAX)
+    }
+
+    /// Normalizes a document that may take `memory` bytes.
+    pub(super) fn within(mut document: Value, memory: usize) -> Result<Self, InvalidDocument> {
+        let copies = CopyBudget::new(memory / 4);
         if document["swagger"] == "2.0" {
             document = convert::from_swagger(document, &copies);
         }
@@ -139,8 +144,8 @@ impl ApiDocument {
     }
 }
 
-pub(super) fn parse(text: &[u8]) -> Result<Value, InvalidDocument> {
-    if tree_bytes(text) > TREE_BYTES_MAX {
+pub(super) fn parse(text: &[u8], memory: usize) -> Result<Value, InvalidDocument> {
+    if tree_bytes(text) > memory {
         return Err(InvalidDocument::TooComplex);
     }
     let document = serde_json::from_slice(text).map_err(|_error| InvalidDocument::NotJson)?;

@@ -41,18 +41,19 @@ pub(super) enum FetchError {
     Connection(#[source] io::Error),
     #[error("the function sent invalid HTTP")]
     Http(#[from] hyper::Error),
-    #[error("the document is larger than {} MiB, or truncated", DOCUMENT_BYTES_MAX >> 20)]
-    Body,
+    #[error("the document is larger than {} KiB, or truncated", .0 >> 10)]
+    Body(usize),
     #[error(transparent)]
     InvalidDocument(#[from] InvalidDocument),
 }
 
 /// Fetches a function's document and minifies it. The request neither takes a slot nor keeps the function awake.
-pub(super) async fn fetch(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8>, FetchError> {
-    timeout(TIMEOUT, fetch_any(endpoint, path)).await.unwrap_or(Err(FetchError::Timeout))
+/// The parsed document may take `memory` bytes.
+pub(super) async fn fetch(endpoint: &Endpoint, path: &ApiDocumentPath, memory: usize) -> Result<Vec<u8>, FetchError> {
+    timeout(TIMEOUT, fetch_any(endpoint, path, memory)).await.unwrap_or(Err(FetchError::Timeout))
 }
 
-async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8>, FetchError> {
+async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath, memory: usize) -> Result<Vec<u8>, FetchError> {
     let paths: &[&str] = match path {
         ApiDocumentPath::At(path) => &[path],
         ApiDocumentPath::Usual => &USUAL_PATHS,
@@ -60,7 +61,7 @@ async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8
     };
     let mut problem = FetchError::NotFound;
     for candidate in paths {
-        let (status, body) = get(endpoint, candidate).await?;
+        let (status, body) = get(endpoint, candidate, DOCUMENT_BYTES_MAX.min(memory / 8)).await?;
         if status != StatusCode::OK {
             if matches!(path, ApiDocumentPath::At(_)) {
                 problem = FetchError::Status(status);
@@ -68,9 +69,9 @@ async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8
             continue;
         }
         let permit = PARSE_PERMITS.acquire().await.expect("it is never closed");
-        let parsed = tokio::task::spawn_blocking(move || compact(&body)).await.unwrap_or(Err(InvalidDocument::NotJson));
+        let parsed = tokio::task::spawn_blocking(move || compact(&body, memory)).await;
         drop(permit);
-        match parsed {
+        match parsed.unwrap_or(Err(InvalidDocument::NotJson)) {
             Ok(document) => return Ok(document),
             // Single-page applications answer every path with a page.
             Err(invalid) => problem = invalid.into(),
@@ -79,14 +80,14 @@ async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath) -> Result<Vec<u8
     Err(problem)
 }
 
-fn compact(text: &[u8]) -> Result<Vec<u8>, InvalidDocument> {
-    let document = document::parse(text)?;
+fn compact(text: &[u8], memory: usize) -> Result<Vec<u8>, InvalidDocument> {
+    let document = document::parse(text, memory)?;
     let compact = document.to_string().into_bytes();
-    ApiDocument::new(document).map(|_usable| compact)
+    ApiDocument::within(document, memory).map(|_usable| compact)
 }
 
 /// Sends a GET request on a dedicated connection. The returned body is empty unless the status is 200.
-async fn get(endpoint: &Endpoint, path: &str) -> Result<(StatusCode, Bytes), FetchError> {
+async fn get(endpoint: &Endpoint, path: &str, bytes_max: usize) -> Result<(StatusCode, Bytes), FetchError> {
     let stream = net::connect(&endpoint.address, TIMEOUT).await.map_err(FetchError::Connection)?;
     let path = format!("{}{path}", endpoint.base_path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
@@ -99,22 +100,23 @@ async fn get(endpoint: &Endpoint, path: &str) -> Result<(StatusCode, Bytes), Fet
     match endpoint.protocol {
         UpstreamProtocol::Http1 => {
             let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-            net::drive(read(sender.send_request(request)), connection).await
+            net::drive(read(sender.send_request(request), bytes_max), connection).await
         }
         UpstreamProtocol::H2c => {
             let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
-            net::drive(read(sender.send_request(request)), connection).await
+            net::drive(read(sender.send_request(request), bytes_max), connection).await
         }
     }
 }
 
 async fn read(
     response: impl Future<Output = hyper::Result<Response<Incoming>>>,
+    bytes_max: usize,
 ) -> Result<(StatusCode, Bytes), FetchError> {
     let (head, body) = response.await?.into_parts();
     if head.status != StatusCode::OK {
         return Ok((head.status, Bytes::new()));
     }
-    let body = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
-    Ok((head.status, body.map_err(|_too_long_or_cut| FetchError::Body)?.to_bytes()))
+    let body = Limited::new(body, bytes_max).collect().await;
+    Ok((head.status, body.map_err(|_too_long_or_cut| FetchError::Body(bytes_max))?.to_bytes()))
 }

@@ -1,8 +1,10 @@
 //! Accepts asynchronous requests and stores them through the replicated log.
 //!
 //! Admission is stricter than the limits in the log, which all nodes apply alike: a function may store no more than it
-//! leaves free, and uploads may only use space that queued requests do not need.
+//! leaves free, and uploads may only use space that queued requests do not need. Requests that are being proposed
+//! count as stored, since one that the state machine rejects has used the log all the same.
 
+use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody};
@@ -17,13 +20,15 @@ use slimfaas_model::spec::CallPolicy;
 use slimfaas_model::stats::{AsyncStats, BudgetState};
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
-use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX};
+use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::{LogPosition, Policy, RETRIES_MAX};
-use slimfaas_store::{Store, StoreError};
+use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
+
+use super::rejection::store_rejection;
 
 /// Maximum wait for a majority to store a request. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +47,9 @@ pub(crate) struct QueueIntake(Arc<IntakeShared>);
 struct IntakeShared {
     store: Store,
     bodies: Bodies,
+    /// Limits that this gateway asks for; see [`IntakeShared::quota`].
     limits: QueueQuota,
+    proposing: Mutex<ProposedBytes>,
     stats: Arc<AsyncStats>,
     /// Maximum size of one body in bytes.
     body_bytes: u64,
@@ -55,6 +62,38 @@ struct IntakeShared {
     count: AtomicU64,
 }
 
+/// Bytes of the encoded requests that are being proposed, with their overhead.
+#[derive(Default)]
+struct ProposedBytes {
+    total: u64,
+    by_function: HashMap<FunctionId, u64>,
+}
+
+/// An encoded request, which counts in [`ProposedBytes`] until it is dropped.
+struct ProposedRequest {
+    intake: Arc<IntakeShared>,
+    function: FunctionId,
+    encoded: Bytes,
+}
+
+impl AsRef<[u8]> for ProposedRequest {
+    fn as_ref(&self) -> &[u8] {
+        &self.encoded
+    }
+}
+
+impl Drop for ProposedRequest {
+    fn drop(&mut self) {
+        let bytes = self.encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
+        let mut proposing = self.intake.proposing.lock();
+        proposing.total -= bytes;
+        match proposing.by_function.get_mut(&self.function) {
+            Some(own) if *own > bytes => *own -= bytes,
+            _ => drop(proposing.by_function.remove(&self.function)),
+        }
+    }
+}
+
 impl QueueIntake {
     /// Creates the intake. `body_bytes` limits one body, and `memory_bytes` all upload buffers.
     pub(crate) fn new(
@@ -65,13 +104,13 @@ impl QueueIntake {
         memory_bytes: u64,
         stats: Arc<AsyncStats>,
     ) -> Self {
-        let body_bytes = body_bytes.min(limits.function_bytes).min(limits.total_bytes);
         let uploading = Budget::new(limits.total_bytes);
         let (entropy, count) = (RandomState::new(), AtomicU64::new(0));
         Self(Arc::new(IntakeShared {
             store,
             bodies,
             limits,
+            proposing: Mutex::default(),
             stats,
             body_bytes,
             uploading,
@@ -96,66 +135,95 @@ impl IntakeShared {
         RequestId::new(clock::unix_millis(), entropy)
     }
 
+    /// Returns the limits in force. A peer with a smaller volume lowers them.
+    fn quota(&self) -> QueueQuota {
+        let agreed = self.store.quota();
+        let total_bytes = self.limits.total_bytes.min(agreed.total_bytes);
+        let function_bytes = self.limits.function_bytes.min(agreed.function_bytes).min(total_bytes);
+        QueueQuota { total_bytes, function_bytes, ..self.limits }
+    }
+
+    /// Returns the size of the largest body that an empty queue has room for, beside a head of `head_bytes`.
+    fn body_bytes_max(&self, head_bytes: u64) -> u64 {
+        self.body_bytes.min(self.quota().function_bytes.saturating_sub(head_bytes + REQUEST_OVERHEAD_BYTES))
+    }
+
     /// Checks that a body of `bytes` can be admitted, of which `written` are already on the disk.
     fn has_room(&self, function: &FunctionId, bytes: u64, written: u64) -> Result<(), Rejection> {
-        if self.store.check_accepting().is_err() {
-            return Err(Rejection::GatewayUnreached);
+        self.store.check_accepting().map_err(store_rejection)?;
+        self.check_limits(&self.proposing.lock(), function, bytes.saturating_add(REQUEST_OVERHEAD_BYTES))?;
+        if self.store.has_room(bytes.saturating_sub(written)) { Ok(()) } else { Err(Rejection::StorageFull) }
+    }
+
+    fn check_limits(&self, proposing: &ProposedBytes, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
+        if proposing.total > self.memory_bytes {
+            return Err(store_rejection(StoreError::Busy));
         }
-        if !self.bodies.has_room(bytes.saturating_sub(written)) {
-            return Err(Rejection::StorageFull);
-        }
-        let queue = self.store.queue(function).map_or_else(FunctionUsage::default, |queue| FunctionUsage {
+        let mut own = self.store.queue(function).map_or_else(FunctionUsage::default, |queue| FunctionUsage {
             pending: queue.pending(),
             requests: queue.pending() + queue.dead,
-            bytes: queue.bytes + queue.dead_bytes,
+            bytes: queue.bytes,
         });
-        let full = limit_reached(&self.limits, self.store.totals(), queue, bytes);
+        own.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
+        let (requests, stored) = self.store.totals();
+        let full = limit_reached(&self.quota(), (requests, stored + proposing.total), own, bytes);
         full.map_or(Ok(()), |limit| Err(Rejection::QueueFull { limit: limit.as_str() }))
+    }
+
+    /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of the result exists,
+    /// as in the store's queue of proposals after the client has disconnected.
+    fn admit(self: &Arc<Self>, request: Accepted, file: Option<BodyFile>) -> Result<Bytes, Rejection> {
+        let (inline_bytes, file_bytes) = (request.body.len() as u64, file.map_or(0, |file| file.bytes));
+        let encoded = request.head.with_body(&file.map_or(QueuedBody::Inline(request.body), QueuedBody::File));
+        let limit = self.body_bytes_max(encoded.len() as u64 - inline_bytes);
+        if inline_bytes + file_bytes > limit {
+            return Err(Rejection::BodyTooLarge { limit });
+        }
+        let (function, bytes) = (request.function.id.clone(), encoded.len() as u64 + REQUEST_OVERHEAD_BYTES);
+        let mut proposing = self.proposing.lock();
+        self.check_limits(&proposing, &function, bytes + file_bytes)?;
+        proposing.total += bytes;
+        *proposing.by_function.entry(function.clone()).or_default() += bytes;
+        drop(proposing);
+        Ok(Bytes::from_owner(ProposedRequest { intake: Arc::clone(self), function, encoded }))
     }
 
     /// Limits uploads to the space that queued requests do not need.
     fn limit_uploads(&self) {
         let (_, stored) = self.store.totals();
-        self.uploading.set_limit(self.limits.total_bytes.saturating_sub(stored));
+        self.uploading.set_limit(self.quota().total_bytes.saturating_sub(stored));
     }
 
     /// Stores a request, and returns its id.
-    async fn propose(&self, id: RequestId, request: Accepted, file: Option<BodyFile>) -> Result<String, NotStored> {
-        let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
-        let enqueue = Enqueue {
-            id,
-            function: request.function.id.clone(),
-            policy: policy(&request.function.spec.async_calls),
-            request: request.head.with_body(&body),
-            position: LogPosition::default(),
-            body_file: file,
-        };
+    async fn propose(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Accepted,
+        file: Option<BodyFile>,
+    ) -> Result<String, NotStored> {
+        let rejected = |rejection| NotStored { rejection, is_certain: true };
+        let (function, policy) = (request.function.id.clone(), policy(&request.function.spec.async_calls));
+        let request = self.admit(request, file).map_err(rejected)?;
+        let _counted = request.clone();
+        let enqueue = Enqueue { id, function, policy, request, position: LogPosition::default(), body_file: file };
         let began = clock::now();
-        let rejection = match self.store.propose(Command::Enqueue(enqueue), STORE_TIMEOUT).await {
+        match self.store.propose(Command::Enqueue(enqueue), STORE_TIMEOUT).await {
             Ok(Reply::Done | Reply::Stale | Reply::Changed { .. }) => {
                 self.stats.stored.record(clock::now().saturating_duration_since(began));
-                return Ok(id.to_string());
+                Ok(id.to_string())
             }
-            Ok(Reply::Refused(limit)) => Rejection::QueueFull { limit: limit.as_str() },
-            Err(StoreError::TooLarge) => Rejection::BodyTooLarge { limit: LOGGED_BODY_BYTES_MAX as u64 },
-            Err(StoreError::Busy) => Rejection::QueueFull { limit: "requests being stored" },
-            Err(StoreError::Divided) => Rejection::GatewayUnreached,
+            Ok(Reply::Refused(limit)) => Err(rejected(Rejection::QueueFull { limit: limit.as_str() })),
             Err(error) => {
-                tracing::warn!(%error, "failed to store an asynchronous request");
-                let is_certain = !matches!(error, StoreError::Unknown);
-                return Err(NotStored { rejection: Rejection::QueueUnavailable, is_certain });
+                let is_certain = error != StoreError::Unknown;
+                Err(NotStored { rejection: store_rejection(error), is_certain })
             }
-        };
-        Err(NotStored { rejection, is_certain: true })
+        }
     }
 
     /// Stores a callback if the request belongs to `function`. That never changes, so the check still holds on apply.
     async fn call_back(&self, function: &FunctionId, id: RequestId, succeeded: bool) -> Result<(), StoreError> {
         self.store.catch_up(STORE_TIMEOUT).await?;
-        let store = self.store.clone();
-        let found = tokio::task::spawn_blocking(move || store.queued_request(id)).await;
-        // The task is only cancelled when the process ends.
-        let found = found.map_err(|_cancelled| StoreError::Stopped)??;
+        let found = self.store.read_async(move |store| store.queued_request(id)).await?;
         if found.is_some_and(|found| found.function == *function) {
             self.store.propose(Command::Callback { id, succeeded }, STORE_TIMEOUT).await?;
         }
@@ -165,7 +233,7 @@ impl IntakeShared {
 
 impl Intake for QueueIntake {
     fn body_bytes_max(&self) -> u64 {
-        self.0.body_bytes
+        self.0.body_bytes_max(0)
     }
 
     fn has_room(&self, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
@@ -204,7 +272,7 @@ impl Intake for QueueIntake {
             let Some(id) = RequestId::parse(id) else { return Ok(()) };
             self.0.call_back(function, id, succeeded).await.map_err(|error| {
                 tracing::warn!(%error, request = %id, "failed to store a callback");
-                Rejection::QueueUnavailable
+                store_rejection(error)
             })
         })
     }
@@ -244,7 +312,8 @@ impl BodyUpload for Uploading {
                 // Other requests may have been stored meanwhile.
                 self.intake.has_room(&self.function, self.written, self.written)?;
                 self.intake.limit_uploads();
-                self.grant.grow(more.max(UPLOAD_STEP_BYTES)).map_err(exhausted)?;
+                let step = UPLOAD_STEP_BYTES.min(self.intake.body_bytes_max(0).saturating_sub(self.grant.amount()));
+                self.grant.grow(more.max(step)).map_err(exhausted)?;
             }
             self.upload.write(data).await.map_err(rejection)
         })
@@ -277,15 +346,15 @@ impl BodyUpload for Uploading {
 struct FunctionUsage {
     /// Requests that are not dead.
     pending: u64,
-    /// All requests, and their bytes.
+    /// All requests.
     requests: u64,
+    /// Bytes without dead letters: a single large one would block a small queue until it expires.
     bytes: u64,
 }
 
-/// The limit that another request with a body of this size would exceed. `total`: requests and bytes of all functions.
+/// The limit that another request of this size would exceed. `total`: requests and bytes of all functions.
 fn limit_reached(limits: &QueueQuota, total: (u64, u64), own: FunctionUsage, bytes: u64) -> Option<Limit> {
-    // A request without a body needs room for its head.
-    let bytes = own.bytes.saturating_add(bytes.max(1));
+    let bytes = own.bytes.saturating_add(bytes);
     let free = (limits.total_requests.saturating_sub(total.0), limits.total_bytes.saturating_sub(total.1));
     // A function never uses more than it leaves free, so flooded functions cannot take the room of others.
     [
@@ -305,6 +374,7 @@ fn exhausted(_error: Exhausted) -> Rejection {
 fn rejection(error: UploadError) -> Rejection {
     match error {
         UploadError::Busy => Rejection::QueueFull { limit: "uploads" },
+        UploadError::OverQuota => Rejection::QueueFull { limit: "bytes of body files" },
         UploadError::Full => Rejection::StorageFull,
         UploadError::NoMajority | UploadError::Failed => Rejection::QueueUnavailable,
     }
@@ -349,8 +419,8 @@ mod tests {
         check(&limits, (95, 950), (5, 5, 50), 1, Some(Limit::TotalRequests));
         check(&limits, (50, 950), (5, 5, 50), 1, Some(Limit::TotalBytes));
         check(&limits, (95, 950), (0, 0, 0), 50, None);
-        // Dead letters count.
-        check(&limits, (20, 290), (0, 20, 290), 11, Some(Limit::FunctionBytes));
+        // Dead letters count only in the total.
+        check(&limits, (20, 290), (0, 20, 0), 300, None);
         check(&limits, (100, 0), (0, 0, 0), 0, Some(Limit::TotalRequests));
     }
 }

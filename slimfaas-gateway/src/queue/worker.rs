@@ -19,12 +19,14 @@ use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
+use slimfaas_store::status::MemberStatus;
 use slimfaas_store::{AssignedRequest, Effect, Effects, Store, StoreError};
 use slimfaas_table::Table;
 use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::MissedTickBehavior;
 
 /// Timeout of one proposal, which is retried until its outcome is known.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,11 +44,15 @@ const RETURN_AFTER: Duration = Duration::from_millis(50);
 /// period of an attempt's lease.
 const PREPARE_FREE: Duration = Duration::from_secs(10);
 
-/// Delay before a request whose body is unavailable is returned to the queue: other nodes may be restarting.
+/// Delay before a request is returned to the queue because its body is unavailable, or does not fit the memory.
 const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Minimum time between two updates of the functions' demand; a busy log changes thousands of times a second.
 const UPDATE_SPACING: Duration = Duration::from_millis(2);
+
+/// Functions with queued requests are marked as called this often. Peers learn of calls without the log, so the gateway
+/// that scales keeps these functions awake even if its own store is unavailable.
+const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
 /// Default concurrency limit for a function's asynchronous requests, as in SlimFaas (.NET).
 const CONCURRENCY_DEFAULT: u32 = 10;
@@ -66,8 +72,10 @@ pub struct QueueWorker {
     running: BTreeMap<(RequestId, u32), AbortHandle>,
     /// Numbers of slots being proposed.
     asked: BTreeMap<FunctionId, (u32, AbortHandle)>,
-    /// Functions whose proposal has ended, whether or not it was applied.
+    /// Functions to update even if unchanged, such as those whose proposal has ended.
     unsettled: BTreeSet<FunctionId>,
+    /// Functions that have requests to deliver.
+    pending: BTreeSet<FunctionId>,
     proposals: JoinSet<()>,
     /// Table generation at the last update.
     generation: u64,
@@ -96,6 +104,7 @@ impl QueueWorker {
             running: BTreeMap::new(),
             asked: BTreeMap::new(),
             unsettled: BTreeSet::new(),
+            pending: BTreeSet::new(),
             proposals: JoinSet::new(),
             generation: 0,
             leads: false,
@@ -109,6 +118,8 @@ impl QueueWorker {
         let mut leaving = Some(leaving);
         let mut updated = clock::now();
         let mut outdated = true;
+        let mut keep_awake = tokio::time::interval(KEEP_AWAKE_EVERY);
+        keep_awake.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased; // deliveries before updates
@@ -137,6 +148,10 @@ impl QueueWorker {
                     updated = clock::now();
                     self.update();
                 }
+                _ = keep_awake.tick(), if !outdated && !self.pending.is_empty() => {
+                    self.unsettled.append(&mut self.pending);
+                    outdated = true;
+                }
                 changed = applied.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
                 changed = role.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
                 changed = views.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
@@ -153,6 +168,15 @@ impl QueueWorker {
     fn act(&mut self, effect: Effect) {
         match effect {
             Effect::Deliver(delivery) => self.deliver(delivery),
+            Effect::Postpone(assignment) => {
+                let (store, id, attempt) = (self.store.clone(), assignment.id, assignment.attempt);
+                self.stats.unsent.fetch_add(1, Ordering::Relaxed);
+                let task = self.attempts.spawn(async move {
+                    tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
+                    conclude(&store, id, attempt, AttemptEnd::Returned).await
+                });
+                self.running.insert((id, attempt), task);
+            }
             Effect::Revoke { id, attempt } => {
                 if let Some(attempt) = self.running.remove(&(id, attempt)) {
                     attempt.abort();
@@ -160,6 +184,8 @@ impl QueueWorker {
             }
             Effect::RevokeAll => {
                 std::mem::take(&mut self.running).values().for_each(AbortHandle::abort);
+                // The state may be another one now.
+                self.bodies.request_repair();
             }
             Effect::ReleaseBody { id, .. } => self.bodies.release(id),
         }
@@ -170,7 +196,9 @@ impl QueueWorker {
         self.next_core = (self.next_core + 1) % self.cores.len().max(1);
         let core = self.cores.get(self.next_core);
         let timeout = Duration::from_millis(assignment.timeout_ms);
-        let call = RequestPayload::decode(request).ok().and_then(|stored| head_and_body(stored, &assignment));
+        let stored = RequestPayload::decode(request.clone()).ok();
+        let is_internal = stored.as_ref().is_some_and(|stored| stored.is_internal);
+        let call = stored.and_then(|stored| head_and_body(stored, &assignment));
         if assignment.try_number == 1 {
             let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
             self.stats.waited.record(Duration::from_millis(waited));
@@ -180,7 +208,7 @@ impl QueueWorker {
         let task = match call {
             // Sent before the task is spawned, so that calls begin in the order in which the log assigned them.
             Some((head, QueuedBody::Inline(body))) => {
-                let reported = send(core, function, head, Content::Whole(body), timeout);
+                let reported = send(core, function, head, Content::Whole(body), is_internal, timeout);
                 self.attempts.spawn(async move {
                     let end = ended(&stats, reported).await;
                     conclude(&store, id, attempt, end).await
@@ -191,10 +219,12 @@ impl QueueWorker {
                 self.attempts.spawn(async move {
                     let end = match open(&bodies, id, file, timeout).await {
                         Ok((content, timeout)) => {
-                            ended(&stats, send(core.as_ref(), function, head, content, timeout)).await
+                            ended(&stats, send(core.as_ref(), function, head, content, is_internal, timeout)).await
                         }
                         Err(end) => end,
                     };
+                    // It accounts for the file's buffer.
+                    drop(request);
                     conclude(&store, id, attempt, end).await
                 })
             }
@@ -229,10 +259,13 @@ impl QueueWorker {
                 changed.extend(view.iter().map(|function| function.id.clone()));
             }
         }
+        let is_current = !self.is_left_behind();
         for id in changed {
             let (function, queue) = (view.function(&id), self.store.queue(&id));
             if let Some(function) = function {
-                self.update_demand(function, queue.as_ref());
+                let queue = queue.as_ref().filter(|queue| !queue.paused);
+                self.pending.extend(queue.filter(|queue| queue.pending() > 0).map(|queue| queue.id.clone()));
+                self.update_demand(function, queue.filter(|_| is_current));
             }
             let wanted = function.map_or(0, |function| slots(function));
             if leads && wanted != queue.map_or(0, |queue| queue.slots) {
@@ -241,8 +274,14 @@ impl QueueWorker {
         }
     }
 
+    /// Returns whether the peers go on without this node, whose queues may then show requests that were delivered.
+    fn is_left_behind(&self) -> bool {
+        let has_problem = !self.store.problems().borrow().is_empty();
+        let has_leader = self.store.role().borrow().leader.is_some();
+        has_problem && !has_leader && self.store.peer_statuses().iter().any(MemberStatus::can_store)
+    }
+
     fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
-        let queue = queue.filter(|queue| !queue.paused);
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let counts = &function.live.queue;
         counts.ready.store(narrow(queue.map_or(0, |queue| queue.ready)), Ordering::Relaxed);
@@ -252,6 +291,8 @@ impl QueueWorker {
         let former = function.live.queued.swap(pending, Ordering::SeqCst);
         if pending > 0 && (former == 0 || function.endpoints.is_empty()) {
             self.wake.wake(function, Tick::of(clock::now()));
+        } else if pending > 0 {
+            self.wake.called(function, Tick::of(clock::now()));
         }
     }
 
@@ -276,10 +317,11 @@ fn send(
     function: FunctionId,
     head: request::Parts,
     body: Content,
+    is_internal: bool,
     timeout: Duration,
 ) -> oneshot::Receiver<Delivered> {
     let (report, reported) = oneshot::channel();
-    let call = Delivery { function, head, body, timeout, report };
+    let call = Delivery { function, head, body, is_internal, timeout, report };
     if core.is_none_or(|core| core.send(call).is_err()) {
         tracing::debug!("shutting down; another node delivers this call");
     }
@@ -317,7 +359,7 @@ async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> At
     let reported = reported.await;
     count(stats, clock::now().saturating_duration_since(began), reported.as_ref().ok());
     match reported {
-        Ok(Delivered::Status(status)) => AttemptEnd::Status(status),
+        Ok(Delivered::Response(response)) => response.into(),
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
         Ok(Delivered::Failed(error)) => AttemptEnd::Failed(error),
         Ok(Delivered::Unsent) | Err(_) => {
@@ -343,7 +385,7 @@ async fn signaled(watch: &mut Option<drain::Watch>) {
 fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
     stats.attempts.record(took);
     let without_status = match end {
-        Some(Delivered::Status(status)) => return stats.statuses.count(*status),
+        Some(Delivered::Response(response)) => return stats.statuses.count(response.status),
         Some(Delivered::TimedOut) => &stats.timed_out,
         Some(Delivered::Failed(_)) => &stats.failed,
         Some(Delivered::Unsent) | None => &stats.unsent,
@@ -362,13 +404,8 @@ fn slots(function: &Function) -> u32 {
 async fn propose(store: &Store, command: Command) {
     loop {
         match store.propose(command.clone(), PROPOSE_TIMEOUT).await {
-            Ok(_)
-            | Err(StoreError::Stopped | StoreError::TooLarge | StoreError::Unopened(_) | StoreError::Corrupt(_)) => {
-                return;
-            }
-            Err(StoreError::Busy | StoreError::NotAccepted | StoreError::Divided | StoreError::Unknown) => {
-                tokio::time::sleep(PROPOSE_RETRY).await;
-            }
+            Ok(_) | Err(StoreError::Stopped | StoreError::TooLarge) => return,
+            Err(_temporary) => tokio::time::sleep(PROPOSE_RETRY).await,
         }
     }
 }
@@ -396,4 +433,47 @@ fn head_and_body(
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
     headers.insert(LAST_TRY, HeaderValue::from_static(if assignment.is_last_try { "true" } else { "false" }));
     Some((request.into_parts().0, stored.body))
+}
+
+#[cfg(test)]
+mod tests {
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_scaler::WakeHandle;
+    use slimfaas_store::test_util::bodies::BodiesCluster;
+    use slimfaas_store::test_util::cluster::{WAIT, enqueue, function};
+    use slimfaas_table::FunctionReport;
+
+    use super::*;
+
+    /// Local calls are what peers learn without a store.
+    #[tokio::test]
+    async fn queued_requests_count_as_calls_while_the_log_is_idle() {
+        let cluster = BodiesCluster::of(&["a"]).await;
+        let (store, bodies) = (cluster.nodes["a"].store.clone(), cluster.bodies("a").clone());
+        store.propose(enqueue(1, "f"), WAIT).await.unwrap();
+        let table = Table::new("demo");
+        table.put(FunctionReport {
+            id: function("f"),
+            kind: WorkloadKind::Deployment,
+            spec: Arc::default(),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested: 0,
+            autoscaler: None,
+            pods: Vec::new(),
+        });
+        let live = Arc::clone(&table.view().function(&function("f")).unwrap().live);
+        let wake = Arc::new(WakeHandle::default());
+        let worker = QueueWorker::new(store, bodies, table, wake, Vec::new(), Arc::default());
+        let ((_effects, effects), (_trigger, end)) = (mpsc::unbounded_channel(), drain::channel());
+        let mut running = JoinSet::new();
+        running.spawn(worker.run(effects, end.clone(), end));
+        let later = Tick::of(clock::now() + 2 * KEEP_AWAKE_EVERY);
+        let called = async {
+            while live.last_local_call() < later {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(WAIT, called).await.expect("the function is marked as called again");
+    }
 }

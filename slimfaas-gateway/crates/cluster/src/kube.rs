@@ -10,18 +10,21 @@ mod index;
 mod jobs;
 mod lease;
 pub mod node;
+mod own_pod;
 mod peer_key;
 mod pod;
 mod rbac;
 mod readiness;
 mod scale;
 mod serving;
+mod store_record;
 mod watches;
 mod worker;
 mod workload;
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -32,7 +35,7 @@ use slimfaas_ebpf::contract::{Identity, Key};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::identity::table::IdentityTable;
-use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::spec::Dependency;
 use slimfaas_peer::key::Keys;
 use slimfaas_table::cluster::logs::{LogError, LogStream, ReplicaLog};
@@ -43,6 +46,7 @@ use tokio::sync::watch;
 use self::events::{EventQueue, EventSender};
 use self::index::Index;
 use self::jobs::KubeJobs;
+pub use self::own_pod::OwnPod;
 pub use self::pod::PodOwner;
 use self::rbac::MissingPermissions;
 use self::workload::Workload;
@@ -81,6 +85,7 @@ pub struct KubeCluster {
     dependencies: watch::Sender<u64>,
     peers: watch::Sender<Arc<[Peer]>>,
     desired: watch::Sender<DesiredNodes>,
+    led_store: watch::Sender<Option<StoreRecord>>,
     listed: watch::Sender<bool>,
     leads: watch::Sender<bool>,
     alone: watch::Sender<bool>,
@@ -116,6 +121,7 @@ impl KubeCluster {
             dependencies: watch::Sender::new(0),
             peers: watch::Sender::new(Arc::new([])),
             desired: watch::Sender::default(),
+            led_store: watch::Sender::default(),
             listed: watch::Sender::new(false),
             leads: watch::Sender::new(false),
             alone: watch::Sender::new(true),
@@ -125,6 +131,19 @@ impl KubeCluster {
             jobs: KubeJobs::new(),
             options,
         }))
+    }
+
+    /// Reads the spec of the gateway's pod, which stores in `dir`. Returns `None` if there is no such pod, or the API
+    /// server does not provide it within 10 seconds.
+    pub async fn read_own_pod(&self, dir: &Path) -> Option<OwnPod> {
+        let pod = own_pod::read(self.client.clone(), &self.options.namespace, &self.options.pod_name, dir).await?;
+        self.desired.send_modify(|desired| desired.are_ephemeral = pod.is_ephemeral);
+        Some(pod)
+    }
+
+    /// Returns the sender for the store that this gateway leads, which is then recorded in a Lease.
+    pub fn led_store(&self) -> watch::Sender<Option<StoreRecord>> {
+        self.led_store.clone()
     }
 
     /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have changed.

@@ -57,6 +57,12 @@ pub struct Config {
     pub scrape_interval: Duration,
     /// Data directory of the store; `None` disables asynchronous calls.
     pub store_directory: Option<PathBuf>,
+    /// Limit in bytes of the store's directory that its file system does not enforce.
+    pub store_volume_bytes: Option<u64>,
+    /// The store's directory is deleted when this process has ended.
+    pub store_is_ephemeral: bool,
+    /// Latest cluster version to which this gateway agrees; `None` for the latest of this release.
+    pub store_version_max: Option<u32>,
     /// Limits on queued requests.
     pub queue: QueueLimits,
     /// Limits on published events.
@@ -183,8 +189,10 @@ pub enum CorsOrigins {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Client connections of all cores, plus requests beyond the first on each HTTP/2 connection. The effective limit
-    /// may be lower.
-    pub connections: usize,
+    /// may be lower. `None` derives it from the memory limit.
+    pub connections: Option<u64>,
+    /// Memory from which budgets are derived, in bytes; `None` uses the limit of the process's cgroup.
+    pub memory_bytes: Option<u64>,
     /// Maximum time from the first byte of a request, or from accept, to the end of its headers.
     pub headers_timeout: Duration,
     /// Maximum idle time between two requests on a connection.
@@ -197,8 +205,8 @@ pub struct Limits {
     pub body_bytes_per_second: u64,
     /// Grace period before the minimum body rate applies.
     pub body_rate_grace: Duration,
-    /// Memory budget for all buffered bodies, in bytes.
-    pub buffered_bytes: u64,
+    /// Memory budget for all buffered bodies, in bytes; `None` derives it from the memory limit.
+    pub buffered_bytes: Option<u64>,
     /// Minimum rate at which clients read a response.
     pub response_bytes_per_second: u64,
     /// Grace period in which a client may read below the minimum rate.
@@ -222,7 +230,7 @@ pub struct Limits {
 pub struct QueueLimits {
     /// Maximum queued requests per function, excluding dead letters.
     pub function_requests: u64,
-    /// Maximum bytes per function, including dead letters; `None` derives it from the disk size.
+    /// Maximum bytes per function, excluding dead letters; `None` derives it from the disk size.
     pub function_bytes: Option<u64>,
     /// Maximum queued requests of all functions, including dead letters.
     pub total_requests: u64,
@@ -234,8 +242,8 @@ pub struct QueueLimits {
     pub dead_age: Duration,
     /// Maximum size of a request body, in bytes.
     pub body_bytes: u64,
-    /// Free bytes of the store's disk below which requests are rejected.
-    pub disk_reserve: u64,
+    /// Free bytes of the store's disk below which requests are rejected; `None` derives it from the disk size.
+    pub disk_reserve: Option<u64>,
 }
 
 /// Limits of events.

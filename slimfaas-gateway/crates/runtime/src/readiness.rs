@@ -1,4 +1,4 @@
-//! Tracks whether this process should receive traffic. Each required component holds a blocker until it has started.
+//! Tracks whether this process should receive traffic. A component holds a blocker while it is not ready.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 #[derive(Clone, Default)]
 pub struct Readiness {
     pending: Arc<Mutex<BTreeSet<&'static str>>>,
-    impairment: Arc<Mutex<Option<&'static str>>>,
+    impairment: Arc<Mutex<Option<String>>>,
 }
 
 /// Keeps the process not ready until dropped.
@@ -26,13 +26,13 @@ impl Readiness {
     }
 
     /// Marks the process as degraded but still serving, with a reason. `None` clears the mark.
-    pub fn impair(&self, what: Option<&'static str>) {
+    pub fn impair(&self, what: Option<String>) {
         *self.impairment.lock() = what;
     }
 
     /// Returns the reason why the process is degraded, if it is.
-    pub fn impairment(&self) -> Option<&'static str> {
-        *self.impairment.lock()
+    pub fn impairment(&self) -> Option<String> {
+        self.impairment.lock().clone()
     }
 
     /// Returns the blockers' names; empty when ready.

@@ -1,13 +1,15 @@
-//! The process's limits of open files and memory, and the number of connections that they allow.
+//! The process's limits of open files and memory, and the budgets that follow from them.
+
+mod allocator;
+mod budget;
 
 use std::path::Path;
 
+pub use self::allocator::fit_allocator;
+pub use self::budget::{CONNECTION_BYTES, MEMORY_BYTES_MIN, ProcessBudget};
+
 /// File descriptors per client connection: its socket, plus an upstream connection or a body file.
 const FILES_PER_CONNECTION: u64 = 2;
-
-/// Container memory budgeted per connection, in bytes. A connection with maximum-size headers and a request in flight
-/// takes about 75 KiB; the rest is headroom.
-const MEMORY_PER_CONNECTION: u64 = 128 << 10;
 
 /// Limits from this value up mean unlimited: cgroup v1 reports a little below `i64::MAX` in that case.
 const UNLIMITED_MEMORY: u64 = 1 << 60;
@@ -29,12 +31,9 @@ impl ProcessResources {
         Self { files: files.unwrap_or(u64::MAX), memory: memory_limit(&groups, Path::new("/sys/fs/cgroup")) }
     }
 
-    /// Returns how many client connections fit the limits, each with a request in flight. They may use three quarters
-    /// of the file descriptors.
+    /// Returns how many client connections fit three quarters of the file descriptors, each with a request in flight.
     pub fn connections(&self) -> u64 {
-        let by_files = self.files / 4 * 3 / FILES_PER_CONNECTION;
-        let by_memory = self.memory.map_or(u64::MAX, |memory| memory / MEMORY_PER_CONNECTION);
-        by_files.min(by_memory).max(1)
+        (self.files / 4 * 3 / FILES_PER_CONNECTION).max(1)
     }
 
     /// Returns the limit on idle upstream connections: an eighth of the file descriptors. The remaining eighth is for
@@ -69,15 +68,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_fit_files_and_memory() {
-        for (files, memory, connections) in [
-            (1024, None, 384),
-            (65_536, None, 24_576),
-            (1_048_576, Some(256 << 20), 2048),
-            (1024, Some(1 << 40), 384),
-            (0, Some(0), 1),
-        ] {
-            let resources = ProcessResources { files, memory };
+    fn connections_fit_the_file_descriptors() {
+        for (files, connections) in [(1024, 384), (65_536, 24_576), (0, 1)] {
+            let resources = ProcessResources { files, memory: None };
             assert_eq!(resources.connections(), connections, "{resources:?}");
             assert!(resources.connections() * 2 + resources.idle_upstream_max() <= files.max(2), "{resources:?}");
         }

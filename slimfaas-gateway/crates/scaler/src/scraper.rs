@@ -7,6 +7,7 @@ mod memory;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -43,20 +44,25 @@ pub struct Scraper {
     /// The HTTP client; created lazily because it loads the system's CA certificates.
     client: LazyLock<MetricsClient>,
     requests: Semaphore,
+    /// Memory for samples in bytes, and the number of functions that share it equally.
+    sample_bytes: usize,
+    functions: AtomicUsize,
 }
 
 impl Scraper {
     /// Creates the worker. Only functions in `namespace` may have external sources; `interval` is the default scrape
-    /// interval.
+    /// interval, and `sample_bytes` the memory for the samples of all functions.
     pub fn new(
         table: Arc<Table>,
         authority: Authority,
         wake: WakeHandle,
         namespace: Arc<str>,
         interval: Duration,
+        sample_bytes: usize,
     ) -> Self {
         let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(CONCURRENCY_MAX));
-        Self { table, authority, wake, namespace, interval, client, requests }
+        let functions = AtomicUsize::new(0);
+        Self { table, authority, wake, namespace, interval, client, requests, sample_bytes, functions }
     }
 
     /// Evaluates triggers until `stop` resolves, while this gateway leads.
@@ -86,6 +92,7 @@ impl Scraper {
                 }
                 generation = 0;
             }
+            scraper.functions.store(followed.len(), Ordering::Relaxed);
             tokio::select! {
                 biased; // stopping first
                 () = &mut stop => return,
@@ -124,6 +131,7 @@ impl Scraper {
                 changed.await;
                 continue;
             }
+            memory.set_limit(self.sample_bytes / self.functions.load(Ordering::Relaxed).max(1));
             self.scrape(&function, scale, memory).await;
             let result = memory.evaluate(&function, scale, Tick::of(clock::now()));
             self.publish(&function, result);

@@ -47,9 +47,18 @@ impl DeliveryLimiter {
         if let Ok(permit) = self.permits.try_acquire() {
             return Ok(permit);
         }
-        let _waiting = WaitGuard::enter(&self.waiting, WAITING_MAX)?;
+        let _waiting = self.begin_wait()?;
         // The semaphore is never closed.
         self.permits.acquire().await.map_err(|_closed| DeliveryQueueFull)
+    }
+
+    /// Counts a delivery as waiting for the replica, until the guard is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`WAITING_MAX`] deliveries are already waiting.
+    pub fn begin_wait(&self) -> Result<WaitGuard<'_>, DeliveryQueueFull> {
+        WaitGuard::enter(&self.waiting, WAITING_MAX)
     }
 
     /// Notifies waiting deliveries that a slot of the replica was released.

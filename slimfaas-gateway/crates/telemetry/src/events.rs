@@ -9,7 +9,7 @@ use slimfaas_model::stats::Durations;
 /// The outcome of an event at one of its targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeliveryOutcome {
-    /// The replica responded with a status below 400.
+    /// The replica sent a complete response with a status of success.
     Delivered,
     /// The replica responded with another status, on the last attempt if that status is retried.
     Refused,
@@ -17,7 +17,7 @@ pub enum DeliveryOutcome {
     TimedOut,
     /// The connection attempt failed.
     Unreachable,
-    /// The connection was closed before a response.
+    /// The connection was closed before the end of the response.
     Failed,
     /// The function had no replica, and is not woken by events.
     Asleep,

@@ -92,18 +92,6 @@ impl Metrics {
         self.add(AsyncCollector { name: named("slimfaas_async")?, stats, stored })
     }
 
-    /// Registers a gauge that reports a corrupt store; used instead of [`Metrics::add_store`].
-    ///
-    /// # Errors
-    /// Fails if it is already registered.
-    pub fn add_corrupt_store(&self) -> Result<(), MetricsError> {
-        let text = "1 while asynchronous calls are unavailable because the store's files are corrupt or missing.";
-        let failed = |error: prometheus::Error| MetricsError(error.to_string());
-        let corrupt = prometheus::IntGauge::new("slimfaas_store_damaged", text).map_err(failed)?;
-        corrupt.set(1);
-        self.add(corrupt)
-    }
-
     /// Registers the metrics of the peer port.
     ///
     /// # Errors
@@ -311,6 +299,56 @@ struct StoreCollector {
     stored: Arc<dyn StoreMetricsSource>,
 }
 
+/// Returns the gauges and counters of each queue.
+fn queue_families(queues: &[QueueDepths]) -> Vec<MetricFamily> {
+    let each = |read: fn(&QueueDepths) -> u64, metric: fn(&[(&str, &str)], u64) -> Metric| -> Vec<Metric> {
+        let one = |queue: &QueueDepths| {
+            metric(&[("function", &queue.function), ("namespace", &queue.namespace)], read(queue))
+        };
+        queues.iter().map(one).collect()
+    };
+    let number = |labels: &[(&str, &str)], value: u64| gauge(labels, i64::try_from(value).unwrap_or(i64::MAX));
+    vec![
+        gauges(
+            "slimfaas_function_queue_ready_items",
+            "Queued requests that wait for a slot of their function.",
+            each(|queue| queue.ready, number),
+        ),
+        gauges(
+            "slimfaas_function_queue_in_flight_items",
+            "Queued requests that are being delivered, or wait for their callback.",
+            each(|queue| queue.running + queue.accepted, number),
+        ),
+        gauges(
+            "slimfaas_function_queue_retry_pending_items",
+            "Queued requests between two attempts.",
+            each(|queue| queue.waiting, number),
+        ),
+        gauges(
+            "slimfaas_function_dead_letters",
+            "Queued requests whose last attempt failed.",
+            each(|queue| queue.dead, number),
+        ),
+        counters("slimfaas_async_enqueued_total", "Requests enqueued.", each(|queue| queue.enqueued, counter)),
+        counters(
+            "slimfaas_async_refused_total",
+            "Requests not enqueued because of a limit.",
+            each(|queue| queue.refused, counter),
+        ),
+        counters("slimfaas_async_succeeded_total", "Requests delivered.", each(|queue| queue.succeeded, counter)),
+        counters(
+            "slimfaas_async_failed_attempts_total",
+            "Attempts that failed, timed out or were lost.",
+            each(|queue| queue.failed_attempts, counter),
+        ),
+        counters(
+            "slimfaas_async_dead_letters_evicted_total",
+            "Dead letters deleted because of a limit on their number or size.",
+            each(|queue| queue.dead_evicted, counter),
+        ),
+    ]
+}
+
 impl Collector for StoreCollector {
     fn desc(&self) -> Vec<&Desc> {
         vec![&self.name]
@@ -321,46 +359,8 @@ impl Collector for StoreCollector {
         // Every function with replicas has a queue; most never store a request.
         queues.retain(|queue| queue.enqueued > 0 || queue.refused > 0);
         let state = self.stored.store();
-        let each = |read: fn(&QueueDepths) -> u64, metric: fn(&[(&str, &str)], u64) -> Metric| -> Vec<Metric> {
-            let one = |queue: &QueueDepths| {
-                metric(&[("function", &queue.function), ("namespace", &queue.namespace)], read(queue))
-            };
-            queues.iter().map(one).collect()
-        };
         let number = |labels: &[(&str, &str)], value: u64| gauge(labels, i64::try_from(value).unwrap_or(i64::MAX));
         let mut families = vec![
-            gauges(
-                "slimfaas_function_queue_ready_items",
-                "Queued requests that wait for a slot of their function.",
-                each(|queue| queue.ready, number),
-            ),
-            gauges(
-                "slimfaas_function_queue_in_flight_items",
-                "Queued requests that are being delivered, or wait for their callback.",
-                each(|queue| queue.running + queue.accepted, number),
-            ),
-            gauges(
-                "slimfaas_function_queue_retry_pending_items",
-                "Queued requests between two attempts.",
-                each(|queue| queue.waiting, number),
-            ),
-            gauges(
-                "slimfaas_function_dead_letters",
-                "Queued requests whose last attempt failed.",
-                each(|queue| queue.dead, number),
-            ),
-            counters("slimfaas_async_enqueued_total", "Requests enqueued.", each(|queue| queue.enqueued, counter)),
-            counters(
-                "slimfaas_async_refused_total",
-                "Requests not enqueued because of a limit.",
-                each(|queue| queue.refused, counter),
-            ),
-            counters("slimfaas_async_succeeded_total", "Requests delivered.", each(|queue| queue.succeeded, counter)),
-            counters(
-                "slimfaas_async_failed_attempts_total",
-                "Attempts that failed, timed out or were lost.",
-                each(|queue| queue.failed_attempts, counter),
-            ),
             gauges(
                 "slimfaas_store_leads",
                 "1 if this gateway is the Raft leader.",
@@ -384,9 +384,23 @@ impl Collector for StoreCollector {
             counters("slimfaas_store_syncs_total", "Syncs of the disk.", vec![counter(&[], state.syncs)]),
             counters("slimfaas_store_sync_seconds_total", "Time spent in syncs.", vec![seconds(&[], state.sync_time)]),
         ];
-        families.extend(bodies::families(&self.stored.bodies()));
+        families.extend(queue_families(&queues));
+        families.extend(bodies::families(&self.stored.bodies()).into_iter().chain(store_health(&state)));
         families
     }
+}
+
+/// Returns the store's problems, version and space. Unknown values have no series.
+fn store_health(state: &StoreState) -> [MetricFamily; 5] {
+    let problems = state.problems.iter().map(|&(kind, has)| gauge(&[("kind", kind)], has.into()));
+    let known = |value: Option<u64>| Vec::from_iter(value.map(|n| gauge(&[], i64::try_from(n).unwrap_or(i64::MAX))));
+    [
+        gauges("slimfaas_store_problem", "1 while this gateway's store has the problem.", problems.collect()),
+        gauges("slimfaas_store_version", "Cluster version of the store.", known(state.version.map(u64::from))),
+        gauges("slimfaas_store_free_bytes", "Free space of the store's volume.", known(state.free_bytes)),
+        gauges("slimfaas_store_queued_bytes", "Size of queued requests and dead letters.", known(state.queued_bytes)),
+        gauges("slimfaas_store_quota_bytes", "Limit of queued requests and dead letters.", known(state.quota_bytes)),
+    ]
 }
 
 fn seconds(labels: &[(&str, &str)], time: Duration) -> Metric {

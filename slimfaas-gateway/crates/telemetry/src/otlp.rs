@@ -42,11 +42,6 @@ const SCOPE_NAME: &str = "slimfaas-gateway";
 /// Log target of this module, and the prefix of those of its submodules.
 const LOG_TARGET: &str = module_path!();
 
-/// Bytes that are buffered while the collector is unreachable: 16 MiB in all.
-const TRACES_BYTES_MAX: usize = 8 << 20;
-const METRICS_BYTES_MAX: usize = 4 << 20;
-const LOGS_BYTES_MAX: usize = 4 << 20;
-
 /// Initial and maximum backoff before a message is sent again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
@@ -55,6 +50,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker that exports one gateway's telemetry.
 pub struct Exporter {
+    /// Bytes of all signals that are buffered while the collector is unreachable.
+    bytes_max: usize,
     resource: Resource,
     stats: Arc<ExportStats>,
     traces: Option<(Collector, Arc<Tracer>)>,
@@ -63,7 +60,8 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// Creates the exporter, or `None` if no signal is exported. `resource` has the attributes of this gateway.
+    /// Creates the exporter, or `None` if no signal is exported. `resource` has the attributes of this gateway. Up to
+    /// `bytes_max` are buffered while the collector is unreachable.
     ///
     /// # Errors
     /// Fails if the CA certificates for a collector cannot be loaded.
@@ -73,10 +71,12 @@ impl Exporter {
         tracer: Option<Arc<Tracer>>,
         metrics: Arc<Metrics>,
         stats: Arc<ExportStats>,
+        bytes_max: usize,
     ) -> Result<Option<Self>, TargetError> {
         let target =
             |signal, target: &Option<_>| target.as_ref().map(|target| Collector::new(signal, target)).transpose();
         let exporter = Self {
+            bytes_max,
             resource: describe(options, resource),
             stats,
             traces: target(Signal::Traces, &options.traces)?.zip(tracer),
@@ -89,11 +89,11 @@ impl Exporter {
 
     /// Exports until `end` is signaled, then flushes for at most two seconds.
     pub async fn run(self, end: drain::Watch) {
-        let Self { resource, stats, traces, metrics, logs } = &self;
+        let Self { bytes_max, resource, stats, traces, metrics, logs } = &self;
         let pending = |signal, bytes_max| ExportQueue::new(signal, bytes_max, stats);
         let traces = async {
             let Some((collector, tracer)) = traces else { return };
-            let pending = pending(Signal::Traces, TRACES_BYTES_MAX);
+            let pending = pending(Signal::Traces, bytes_max / 2);
             futures::join!(
                 encode_spans(tracer, resource, &pending, end.clone()),
                 send_all(collector, &pending, stats, end.clone())
@@ -101,7 +101,7 @@ impl Exporter {
         };
         let metrics = async {
             let Some((collector, metrics, interval)) = metrics else { return };
-            let pending = pending(Signal::Metrics, METRICS_BYTES_MAX);
+            let pending = pending(Signal::Metrics, bytes_max / 4);
             futures::join!(
                 encode_metrics(metrics, *interval, resource, &pending, end.clone()),
                 send_all(collector, &pending, stats, end.clone())
@@ -109,7 +109,7 @@ impl Exporter {
         };
         let logs = async {
             let Some((collector, lines)) = logs else { return };
-            let pending = pending(Signal::Logs, LOGS_BYTES_MAX);
+            let pending = pending(Signal::Logs, bytes_max / 4);
             futures::join!(
                 encode_logs(lines, stats, resource, &pending, end.clone()),
                 send_all(collector, &pending, stats, end.clone())
@@ -274,13 +274,13 @@ mod tests {
 
         let lines = Outbox::new(1);
         assert!(lines.push(LogRecord::default()).is_ok());
-        let pending = ExportQueue::new(Signal::Logs, LOGS_BYTES_MAX, &stats);
+        let pending = ExportQueue::new(Signal::Logs, usize::MAX, &stats);
         encode_logs(&lines, &stats, &resource, &pending, end.clone()).await;
         assert_eq!(pending.next().await.map(|batch| batch.items), Some(1));
         assert_eq!(pending.next().await, None);
 
         let metrics = Metrics::new(&Table::new("default"), &Arc::default()).expect("sets up");
-        let pending = ExportQueue::new(Signal::Metrics, METRICS_BYTES_MAX, &stats);
+        let pending = ExportQueue::new(Signal::Metrics, usize::MAX, &stats);
         encode_metrics(&metrics, Duration::MAX, &resource, &pending, end).await;
         assert!(pending.next().await.is_some_and(|batch| batch.items > 0));
         assert_eq!(pending.next().await, None);

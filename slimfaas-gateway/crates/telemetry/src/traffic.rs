@@ -13,7 +13,7 @@ use slimfaas_table::start::ColdStart;
 pub(crate) const METHODS: [&str; 8] = ["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS", "OTHER"];
 
 /// Reasons of `Rejection::name`, in a fixed order.
-pub(crate) const REASONS: [&str; 30] = [
+pub(crate) const REASONS: [&str; 31] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -34,6 +34,7 @@ pub(crate) const REASONS: [&str; 30] = [
     "queue-full",
     "storage-full",
     "queue-unavailable",
+    "log-unavailable",
     "gateway-unreached",
     "invalid-event",
     "unsupported-event-format",

@@ -15,10 +15,10 @@ use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase}
 use slimfaas_table::cluster::jobs::RunName;
 use slimfaas_table::cluster::seen_runs::SeenRuns;
 
-use crate::api::unavailable;
 use crate::jobs::actions::in_order;
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::Jobs;
+use crate::queue::rejection::store_rejection;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -36,7 +36,7 @@ pub(super) struct RunRow {
 
 /// The runs of one job. `is_defined`: the job exists even if it has no runs.
 pub(super) fn runs(jobs: &Jobs, job: &FunctionId, is_defined: bool) -> Result<Vec<RunRow>, Rejection> {
-    let view = jobs.store.jobs().map_err(unavailable)?;
+    let view = jobs.store.jobs().map_err(store_rejection)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let of_job: Vec<(RunId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
     if of_job.is_empty() && !is_defined {
@@ -128,18 +128,17 @@ struct RunningJob {
 }
 
 /// All jobs by name.
-pub(in crate::api) fn status(jobs: &Jobs) -> Result<Vec<JobStatus>, Rejection> {
-    let view = jobs.store.jobs().map_err(unavailable)?;
+pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView) -> Vec<JobStatus> {
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let mut running: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
-    for (id, run) in in_order(&view).into_iter().filter(|(_, run)| is_created(run)) {
+    for (id, run) in in_order(view).into_iter().filter(|(_, run)| is_created(run)) {
         running.entry(&run.job).or_default().push((id, run));
     }
     let status_of = |(id, definition): (FunctionId, Definition)| {
         let running = running.get(&id).map_or(&[][..], Vec::as_slice);
-        job_status(jobs, &id, &definition, &view, running, &seen)
+        job_status(jobs, &id, &definition, view, running, &seen)
     };
-    Ok(jobs.definitions.all().into_iter().map(status_of).collect())
+    jobs.definitions.all().into_iter().map(status_of).collect()
 }
 
 fn job_status(
@@ -223,7 +222,7 @@ pub(super) struct ScheduleRow {
 
 /// The schedules of one job that were created over HTTP. Retries and retention come from the definition.
 pub(super) fn schedules(jobs: &Jobs, job: &FunctionId, definition: &Definition) -> Result<Vec<ScheduleRow>, Rejection> {
-    let view = jobs.store.jobs().map_err(unavailable)?;
+    let view = jobs.store.jobs().map_err(store_rejection)?;
     let spec = &definition.spec;
     let row = |(id, _, request): (ScheduleId, &JobSchedule, ScheduleRequest)| ScheduleRow {
         id: id.to_string(),

@@ -1,7 +1,6 @@
 //! Reads what the status stream shows. It reads the store too, so it runs outside the threads that carry traffic.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::explain::FunctionState;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_store::status::MemberStatus;
 use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::seen_runs::SeenRuns;
@@ -54,7 +54,8 @@ pub(crate) struct StatusSources {
     pub silence: Option<PeerSilence>,
     /// Returns the method by which this gateway identifies callers.
     pub callers: fn() -> &'static str,
-    pub store_directory: Option<PathBuf>,
+    /// Size in bytes of the store's volume.
+    pub volume_bytes: Option<u64>,
     /// True if there is a dashboard.
     pub has_pages: bool,
 }
@@ -80,7 +81,9 @@ pub(super) struct StatusCollector {
     part_began: Instant,
     unmet: Cached<Vec<(FunctionId, Problem)>>,
     jobs: Cached<Arc<[JobStatus]>>,
-    jobs_seen: Option<(u64, Option<Arc<SeenRuns>>)>,
+    /// The inputs of `jobs`: the store's node id and generation, and the runs in the cluster.
+    jobs_version: Option<(u64, u64)>,
+    jobs_runs: Option<Arc<SeenRuns>>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -119,7 +122,8 @@ impl StatusCollector {
             part_began: clock::now(),
             unmet: Cached::default(),
             jobs: Cached { value: Arc::from([]), at: None },
-            jobs_seen: None,
+            jobs_version: None,
+            jobs_runs: None,
         }
     }
 
@@ -196,7 +200,7 @@ impl StatusCollector {
         let Some(store) = &self.sources.store else { return BTreeMap::new() };
         // Failures of the store are reported elsewhere. Its time is not the clock's.
         let (now, log_now) = (clock::unix_millis(), store.time_ms());
-        let oldest: BTreeMap<FunctionId, u64> = store.all_oldest_ready_ms().unwrap_or_default().into_iter().collect();
+        let oldest = BTreeMap::from_iter(store.try_read(Store::all_oldest_ready_ms).unwrap_or_default());
         let row = |queue: FunctionQueue| {
             let age = |ms: &u64| Age { at: now.saturating_sub(log_now.saturating_sub(*ms)), now };
             let row = QueueRow {
@@ -236,18 +240,14 @@ impl StatusCollector {
 
     fn read_jobs(&mut self, now: Instant) -> Arc<[JobStatus]> {
         if let Some(jobs) = &self.sources.jobs {
-            let generation = jobs.store.jobs_generation().unwrap_or_default();
-            let seen = Some((generation, jobs.runner.runs().borrow().clone()));
-            let is_same = |one: &(u64, Option<Arc<SeenRuns>>), other: &(u64, Option<Arc<SeenRuns>>)| {
-                one.0 == other.0 && one.1.as_ref().map(Arc::as_ptr) == other.1.as_ref().map(Arc::as_ptr)
-            };
-            let is_known = self.jobs_seen.as_ref().zip(seen.as_ref()).is_some_and(|(one, other)| is_same(one, other));
-            if !is_known || self.jobs.is_older_than(JOBS_EVERY, now) {
-                // An unavailable store keeps its last status.
-                if let Ok(status) = views::status(jobs) {
-                    self.jobs.set(status.into(), now);
-                }
-                self.jobs_seen = seen;
+            let (version, runs) = (jobs.store.try_read(Store::jobs_version), jobs.runner.runs().borrow().clone());
+            let is_known = version == self.jobs_version
+                && runs.as_ref().map(Arc::as_ptr) == self.jobs_runs.as_ref().map(Arc::as_ptr)
+                && !self.jobs.is_older_than(JOBS_EVERY, now);
+            // An unavailable store keeps its last status.
+            if !is_known && let Some(view) = jobs.store.try_read(Store::jobs) {
+                self.jobs.set(views::status(jobs, &view).into(), now);
+                (self.jobs_version, self.jobs_runs) = (version, runs);
             }
         }
         Arc::clone(&self.jobs.value)
@@ -257,6 +257,11 @@ impl StatusCollector {
         let sources = &self.sources;
         let role = sources.store.as_ref().map(|store| store.role().borrow().clone());
         let lags = sources.store.as_ref().map(Store::lags).unwrap_or_default();
+        let status = sources.store.as_ref().map(Store::status);
+        let reports = sources.store.as_ref().map(Store::peer_statuses).unwrap_or_default();
+        let problems = |status: Option<&MemberStatus>| -> Vec<&'static str> {
+            status.into_iter().flat_map(|status| &status.problems).map(|problem| problem.kind.as_str()).collect()
+        };
         let role_of = |name: &str| match role.as_ref().and_then(|role| role.leader.as_deref()) {
             Some(leader) if leader == name => "Leader",
             Some(_) => "Follower",
@@ -277,6 +282,7 @@ impl StatusCollector {
                 .as_ref()
                 .and_then(|silence| silence.of(&peer.name))
                 .map(|time| time.as_secs()),
+            store_problems: problems(reports.iter().find(|report| *report.name == *peer.name)),
             is_ready: peer.ready,
         };
         let own = GatewayRow {
@@ -285,9 +291,10 @@ impl StatusCollector {
             is_self: true,
             log: role.as_ref().map(|role| role.last_log),
             behind: role.as_ref().map(|role| role.last_log.saturating_sub(role.last_applied)),
-            disk_used: self.disk_used(),
+            disk_used: status.as_ref().and_then(|status| self.disk_used(status)),
             callers: Some((sources.callers)()),
             silent_seconds: Some(0),
+            store_problems: problems(status.as_ref()),
             is_ready: true,
         };
         let mut gateways: Vec<GatewayRow> = others.map(other).chain([own]).collect();
@@ -295,11 +302,10 @@ impl StatusCollector {
         gateways
     }
 
-    /// Returns the fraction of the store's disk that is in use, by any process.
-    fn disk_used(&self) -> Option<f64> {
-        let disk = rustix::fs::statvfs(self.sources.store_directory.as_deref()?).ok()?;
-        let free = disk.f_bavail as f64 / disk.f_blocks as f64;
-        free.is_finite().then(|| rounded(1.0 - free, 2))
+    /// Returns the fraction of the store's volume that is in use, by any process.
+    fn disk_used(&self, status: &MemberStatus) -> Option<f64> {
+        let free = status.free_bytes? as f64 / self.sources.volume_bytes? as f64;
+        free.is_finite().then(|| rounded(1.0 - free.min(1.0), 2))
     }
 
     fn summary(&self, functions: &[FunctionRow], edges: &[EdgeRow], now: Instant) -> Summary {

@@ -136,6 +136,9 @@ pub(super) struct GatewayRow {
     /// The method by which callers are identified.
     pub(super) callers: Option<&'static str>,
     pub(super) silent_seconds: Option<u64>,
+    /// Kinds of the store's problems. Their messages are for administrators only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) store_problems: Vec<&'static str>,
     #[serde(skip)]
     pub(super) is_ready: bool,
 }

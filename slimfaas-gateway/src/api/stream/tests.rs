@@ -99,6 +99,7 @@ fn reading() -> StatusReading {
             disk_used: Some(0.21),
             callers: Some("kernel"),
             silent_seconds: Some(0),
+            store_problems: vec!["disk_full"],
             is_ready: true,
         }],
         jobs: Arc::from([]),
@@ -135,7 +136,7 @@ impl Scene {
             table.put(report(&format!("f{number:04}"), Visibility::Public, 0, Vec::new()));
         }
         let sources = StatusSources {
-            history: History::new(&table),
+            history: History::new(&table, usize::MAX),
             cluster: Arc::new(FixedCluster::new(Vec::new(), "shop", &table)),
             table: Arc::clone(&table),
             store: None,
@@ -144,7 +145,7 @@ impl Scene {
             peers: None,
             silence: None,
             callers: || "none",
-            store_directory: None,
+            volume_bytes: None,
             has_pages: true,
         };
         let options =

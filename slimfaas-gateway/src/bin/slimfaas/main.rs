@@ -1,6 +1,7 @@
 //! The gateway's command line: arguments, runtimes, exit codes.
 
 mod publish;
+mod store;
 mod why;
 
 use std::ffi::OsString;
@@ -21,6 +22,7 @@ use slimfaas_gateway::app::{App, source};
 use slimfaas_gateway::example;
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::signal;
+use store::StoreCommand;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use why::WhyArguments;
@@ -61,6 +63,11 @@ enum GatewayCommand {
     Publish(Box<PublishArguments>),
     /// Explain why a function is awake, asleep or failing, and show its recent history.
     Why(WhyArguments),
+    /// Inspect, back up, restore and recover the store of queued requests and jobs.
+    ///
+    /// Run it where the gateway runs, as its user. If the gateway is stopped, it works on the files.
+    #[command(subcommand, after_help = store::EXAMPLES)]
+    Store(StoreCommand),
     /// Run the example function.
     ExampleFunction {
         /// The port to listen on.
@@ -145,6 +152,7 @@ fn main() -> ExitCode {
         GatewayCommand::Local(LocalCommand::Validate { files }) => local_validate(&files),
         GatewayCommand::Publish(event) => control_runtime().and_then(|runtime| publish::run(&runtime, *event)),
         GatewayCommand::Why(arguments) => control_runtime().and_then(|runtime| why::run(&runtime, &arguments)),
+        GatewayCommand::Store(command) => control_runtime().and_then(|runtime| store::run(&runtime, command)),
         GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms } => {
             run_example(port, &format!("{name}-{replica}"), Duration::from_millis(start_delay_ms))
         }
@@ -190,7 +198,7 @@ fn warn(problems: &[Problem]) {
 }
 
 fn gateway() -> Result<(), CliFailure> {
-    let Loaded { config, warnings } = env::from_process().map_err(invalid)?;
+    let Loaded { mut config, warnings } = env::from_process().map_err(invalid)?;
     start_log(&config, &warnings)?;
     let runtime = control_runtime()?;
     let source = match &config.cluster {
@@ -206,7 +214,7 @@ fn gateway() -> Result<(), CliFailure> {
             return Err(CliFailure { code: EXIT_CONFIG, error: anyhow::anyhow!("start it with `slimfaas local up`") });
         }
         ClusterSource::Kubernetes => runtime
-            .block_on(source::kubernetes(&config))
+            .block_on(source::kubernetes(&mut config))
             .map_err(|error| CliFailure { code: EXIT_CONFIG, error: error.into() })?,
     };
     serve(runtime, vec![(config, source)])

@@ -107,7 +107,7 @@ fn fetch_history(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<
 }
 
 /// Reads the admin token. The token of `slimfaas local up` is used only for loopback URLs.
-fn token(file: Option<&Path>, url: &Uri) -> anyhow::Result<Option<String>> {
+pub(super) fn token(file: Option<&Path>, url: &Uri) -> anyhow::Result<Option<String>> {
     let read = |path: &Path| fs::read_to_string(path).map(|text| text.lines().next().unwrap_or_default().to_owned());
     if let Some(file) = file {
         return read(file).map(Some).with_context(|| format!("cannot read the token in {}", file.display()));

@@ -26,9 +26,6 @@ use super::readiness::{ProbeResult, ProbeTarget};
 use super::serving::{ReadinessCheck, Serving};
 use super::workload::Workload;
 
-/// Time within which a StatefulSet creates its first pods, in seconds. A later pod is a replacement or an addition.
-const FIRST_PODS_SECS: i64 = 60;
-
 /// The workloads, pods and autoscalers that watches have reported, with the results of probes.
 pub(super) struct Index {
     template: UrlTemplate,
@@ -346,11 +343,7 @@ impl Index {
             let id = FunctionId { namespace: Arc::clone(&owner.namespace), name: Arc::clone(&owner.name) };
             let workloads = self.by_id.get(&id).into_iter().flatten().filter_map(|uid| self.workloads.get(uid));
             let workload = workloads.map(|tracked| &tracked.workload).find(|workload| workload.as_owner() == *owner);
-            let Some(workload) = workload else { return DesiredNodes::default() };
-            let is_later = |pod: &PodFacts| pod.created > workload.created + FIRST_PODS_SECS;
-            let mut desired = DesiredNodes::named(workload.pod_names());
-            desired.have_run = self.owned_by(owner).any(is_later);
-            return desired;
+            return DesiredNodes::named(workload.into_iter().flat_map(Workload::pod_names));
         }
         // Pods of other controllers never come back under their names.
         let stays = |pod: &&PodFacts| !matches!(pod.stage, Stage::Terminating | Stage::Ended);

@@ -13,8 +13,6 @@ use super::serving::{self, Serving};
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct PodFacts {
     pub(super) uid: Uid,
-    /// Creation time in Unix seconds, by the API server's clock.
-    pub(super) created: i64,
     pub(super) namespace: Arc<str>,
     pub(super) name: Arc<str>,
     pub(super) owner: PodOwner,
@@ -80,7 +78,6 @@ impl PodFacts {
         let own = container_status(&status, &container.name);
         Some(Self {
             uid: object.uid()?.into(),
-            created: object.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             namespace: object.namespace()?.into(),
             name: object.name_any().into(),
             owner: owner(object)?,

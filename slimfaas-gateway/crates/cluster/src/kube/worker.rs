@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::identity::table::IdentityTable;
-use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::peer::{NOWHERE, Peer, RecordedStore};
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::clock;
 use slimfaas_runtime::drain;
@@ -22,6 +22,7 @@ use super::lease::{self, LeaseCandidate};
 use super::peer_key;
 use super::pod::{PodOwner, Stage};
 use super::readiness::{self, ProbeResult, ProbeTarget};
+use super::store_record::StoreLease;
 use super::watches::{self, Change, Kind};
 use super::{KubeCluster, Uid};
 
@@ -167,6 +168,7 @@ impl KubeWorker {
         if let Some(blocker) = self.blocker.take() {
             tracing::info!(functions = self.cluster.table.view().iter().count(), "listed all workloads and pods");
             self.contend_for_lease();
+            self.follow_store_record();
             self.cluster.listed.send_replace(true);
             drop(blocker);
         }
@@ -305,8 +307,9 @@ impl KubeWorker {
     /// Publishes which gateways should exist: only a scale-down of the gateway's own workload removes one.
     fn publish_desired(&self) {
         let Some(workload) = self.cluster.own_workload().clone() else { return };
-        let desired = self.cluster.index().desired_pods(&workload);
+        let mut desired = self.cluster.index().desired_pods(&workload);
         self.cluster.desired.send_if_modified(|known| {
+            (desired.are_ephemeral, desired.store) = (known.are_ephemeral, known.store.clone());
             let changed = *known != desired;
             *known = desired;
             changed
@@ -346,6 +349,20 @@ impl KubeWorker {
             *known = Arc::new(table);
             true
         });
+    }
+
+    /// Starts to read and write the record of the store. Only the pods of a StatefulSet return to their volumes.
+    fn follow_store_record(&mut self) {
+        let cluster = &self.cluster;
+        let Some(own) = cluster.own_workload().clone().filter(|own| &*own.kind == "StatefulSet") else { return };
+        cluster.desired.send_modify(|desired| desired.store = RecordedStore::Unknown);
+        let lease = StoreLease {
+            api: kube::Api::namespaced(cluster.client.clone(), &own.namespace),
+            name: format!("{}-store", own.name),
+            led: cluster.led_store.subscribe(),
+            desired: cluster.desired.clone(),
+        };
+        self.tasks.spawn(lease.run(cluster.permissions.clone(), self.end.clone()));
     }
 
     fn contend_for_lease(&mut self) {

@@ -63,7 +63,7 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateOptions {
     /// The directory is kept between runs of `up`.
-    pub(super) persistent: bool,
+    pub persistent: bool,
     /// Path of the state directory, resolved against the first manifest file.
     pub directory: PathBuf,
 }

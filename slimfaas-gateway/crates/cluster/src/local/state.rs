@@ -3,6 +3,8 @@
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,14 @@ const MARKER_SCHEMA: u32 = 2;
 const LOCK: &str = "lock";
 /// One file per running process, named by its pid and containing its start time. The pid is also that of its group.
 const CHILDREN: &str = "children";
+
+/// Maximum number of file changes that wait for the disk.
+const CHANGES_MAX: usize = 4096;
+
+/// Maximum wait for those changes at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+type FileChange = Box<dyn FnOnce() + Send>;
 
 /// Variable that is set for every process, to recognize those that a killed `up` left behind.
 pub(super) const STATE_VARIABLE: &str = "SLIMFAAS_LOCAL_STATE";
@@ -68,6 +78,8 @@ pub struct StateDirectory {
     path: PathBuf,
     persistent: bool,
     lock: File,
+    /// Queue of the thread that changes files, so that processes start and stop while the disk hangs.
+    changes: mpsc::SyncSender<FileChange>,
 }
 
 impl StateDirectory {
@@ -94,13 +106,16 @@ impl StateDirectory {
             Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path)),
             Err(TryLockError::Error(source)) => return Err(io(source)),
         }
-        let directory = Self { path: path.clone(), persistent: manifest.state.persistent, lock };
+        let (changes, queued) = mpsc::sync_channel::<FileChange>(CHANGES_MAX);
+        let write = move || queued.into_iter().for_each(|change| change());
+        std::thread::Builder::new().name("local-state".to_owned()).spawn(write).map_err(io)?;
+        let directory = Self { path: path.clone(), persistent: manifest.state.persistent, lock, changes };
         let ended = directory.end_stale_processes();
         if ended > 0 {
             tracing::warn!(processes = ended, "killed processes of a previous run");
         }
         if clean || !directory.persistent {
-            directory.empty().map_err(io)?;
+            Self::empty(&path).map_err(io)?;
         }
         directory.claim(&Marker {
             schema: MARKER_SCHEMA,
@@ -137,8 +152,8 @@ impl StateDirectory {
     }
 
     /// Removes everything except the lock.
-    fn empty(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.path)? {
+    fn empty(path: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(path)? {
             let entry = entry?;
             if entry.file_name() == LOCK {
                 continue;
@@ -151,14 +166,24 @@ impl StateDirectory {
     pub(super) fn record(&self, pid: Pid) {
         let raw = pid.as_raw_nonzero().get();
         let start = procfs::stat(raw).map_or(0, |stat| stat.start);
-        if let Err(error) = fs::write(self.child_file(raw), start.to_string()) {
-            tracing::warn!(%error, "failed to record a process; it would survive a SIGKILL of the gateway");
-        }
+        let file = self.child_file(raw);
+        self.change(move || {
+            if let Err(error) = fs::write(file, start.to_string()) {
+                tracing::warn!(%error, "failed to record a process; it would survive a SIGKILL of the gateway");
+            }
+        });
     }
 
     pub(super) fn forget(&self, pid: Pid) {
+        let file = self.child_file(pid.as_raw_nonzero().get());
         // A remaining file is harmless, since its process is no longer found.
-        fs::remove_file(self.child_file(pid.as_raw_nonzero().get())).ok();
+        self.change(move || drop(fs::remove_file(file)));
+    }
+
+    fn change(&self, change: impl FnOnce() + Send + 'static) {
+        if self.changes.try_send(Box::new(change)).is_err() {
+            tracing::warn!("writes to the state directory hang; processes may survive a SIGKILL of the gateway");
+        }
     }
 
     fn child_file(&self, pid: i32) -> PathBuf {
@@ -192,8 +217,12 @@ impl Drop for StateDirectory {
     fn drop(&mut self) {
         if !self.persistent {
             // The lock file remains: if it were removed, two processes could lock two files of the same name.
-            self.empty().ok();
+            let path = self.path.clone();
+            self.change(move || drop(Self::empty(&path)));
         }
+        let (flush, flushed) = mpsc::channel::<()>();
+        self.change(move || drop(flush));
+        flushed.recv_timeout(FLUSH_TIMEOUT).ok();
         // Explicitly, since a child that has not called exec yet still has the file open.
         self.lock.unlock().ok();
     }

@@ -89,7 +89,7 @@ mod tests {
                 "SlimFaas/Configuration: DefaultSync: found 5; allowed: an object; \
                  used instead: the last good object, else the defaults",
                 "SlimFaas/Configuration: DefaultPublish.HttpStatusRetries: found [99]; \
-                 allowed: a list of at most 500 whole numbers from 100 to 599; used instead: [500, 502, 503]",
+                 allowed: a list of at most 500 whole numbers from 100 to 599; used instead: [429, 500, 502, 503, 504]",
             ],
         );
         check(

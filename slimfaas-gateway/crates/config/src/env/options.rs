@@ -26,6 +26,7 @@ fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<
 }
 
 const QUEUE_BYTES: &str = "1MiB to 1024TiB";
+const VOLUME_BYTES: &str = "8MiB to 1024TiB";
 const FILE_BYTES: &str = "0 to 1024TiB";
 
 const KIB: u64 = 1 << 10;
@@ -228,13 +229,26 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
     },
     EnvOption {
+        names: &["SlimFaas__Limits__MemoryBytes"],
+        default: "",
+        doc: "Memory from which the gateway derives its budgets ([sizing.md](sizing.md)). When not set: the \
+              container's memory limit, if it has one.",
+        value: Text("60MiB to 1TiB", |draft, text| {
+            set(&mut draft.config.limits.memory_bytes, size(text, 60 * MIB..=TIB, "60MiB to 1TiB"))
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__Limits__Connections", "Kestrel__Limits__MaxConcurrentConnections"],
-        default: "16384",
-        doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 connection. The effective \
-              limit is logged at start. It is lower if the limit of open files (3 for each 8 files) or the container's \
-              memory limit (one for each 128 KiB, so 2048 for 256 MiB) requires it. At the limit, the client address \
-              with most connections loses some, idle ones first.",
-        value: Integer(1..=1_000_000, |draft, n| draft.config.limits.connections = narrow(n)),
+        default: "",
+        doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 connection; a head over 16 \
+              KiB counts as one more for each 40 KiB. When not set: derived from the memory limit, and at most 16384. \
+              The effective limit is logged at start, and is at most 3 for each 8 open files. At the limit, the client \
+              address with most connections loses some, idle ones first.",
+        value: Text("1 to 1000000", |draft, text| {
+            let connections = values::integer(text, &(1..=1_000_000)).ok_or("allowed: 1 to 1000000")?;
+            draft.config.limits.connections = Some(connections);
+            Ok(())
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__HeadersTimeoutSeconds", "Kestrel__Limits__RequestHeadersTimeout"],
@@ -281,11 +295,14 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &["SlimFaas__Limits__BufferedBytes"],
-        default: "24MiB",
+        default: "",
         doc: "Memory for bodies that are buffered: of asynchronous calls, events, jobs, and calls that may be retried. \
-              When it is full, stalled bodies and those of the client with most of them are rejected with 503. Growing \
-              buffers may take up to three times as much, and the manifests give a gateway 256 MiB.",
-        value: Bytes(4 * MIB..=TIB, |draft, n| draft.config.limits.buffered_bytes = n),
+              When it is full, stalled bodies and those of the client with most of them are rejected with 503, \
+              asynchronous calls with 429. Copies take as much again. When not set: derived from the memory limit, and \
+              at most 24 MiB.",
+        value: Text("4MiB to 1TiB", |draft, text| {
+            set(&mut draft.config.limits.buffered_bytes, size(text, 4 * MIB..=TIB, "4MiB to 1TiB"))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__ResponseBytesPerSecond", "Kestrel__Limits__MinResponseDataRate__BytesPerSecond"],
@@ -354,6 +371,32 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
     },
     EnvOption {
+        names: &["SlimFaas__Store__VolumeBytes"],
+        default: "",
+        doc: "Space that the directory may use, if less than its file system has. On Kubernetes, the limits in the \
+              pod's spec apply too, such as the `sizeLimit` of an `emptyDir`.",
+        value: Text(VOLUME_BYTES, |draft, text| {
+            set(&mut draft.config.store_volume_bytes, size(text, 8 * MIB..=1024 * TIB, VOLUME_BYTES))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Store__Ephemeral"],
+        default: "false",
+        doc: "Declares that the directory is deleted when the gateway ends. The last gateway then delivers queued \
+              requests before it stops. On Kubernetes, this is detected from the pod's spec.",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.store_is_ephemeral, values::boolean(text))),
+    },
+    EnvOption {
+        names: &["SlimFaas__Store__MaxClusterVersion"],
+        default: "",
+        doc: "Latest cluster version to which this gateway agrees. Set it to `slimfaas_store_version` before an \
+              upgrade, to keep a rollback possible. When not set: the latest version of this release.",
+        value: Text("1 or more", |draft, text| {
+            let version = text.parse::<u32>().ok().filter(|version| *version > 0);
+            set(&mut draft.config.store_version_max, version.map(Some).ok_or_else(|| "allowed: 1 or more".to_owned()))
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__Queue__ElementsPerFunction"],
         default: "1000000",
         doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. They need disk space, not \
@@ -363,9 +406,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Maximum stored bytes of one function: headers, bodies and dead letters. Dead letters may use a quarter \
-              of it, and the newest one is always kept. When not set: half of `SlimFaas__Queue__Bytes`. In any case a \
-              function may not store more than it leaves free for others.",
+        doc: "Maximum bytes of one function's unfinished requests, with their headers. Its dead letters may use as \
+              much in addition, or more if there is only one. When not set: half of \
+              `SlimFaas__Queue__Bytes`. In any case a function may not store more than it leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(&mut draft.config.queue.function_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
         }),
@@ -379,9 +422,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
         default: "",
-        doc: "Maximum stored bytes of all functions. When not set: a quarter of the directory's disk, and at most 8 \
-              GiB. A gateway that catches up after a long outage needs twice this space, in addition to the log and \
-              unfinished uploads. All gateways need the same value: the one of the last gateway that started applies.",
+        doc: "Maximum stored bytes of all functions, of which dead letters may use half. When not set: an eighth of \
+              the volume, and at most 8 GiB. More than an eighth can fill the volume, and is logged as a warning \
+              ([sizing.md](sizing.md)). The smallest value among the gateways applies.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(&mut draft.config.queue.total_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
         }),
@@ -409,10 +452,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &["SlimFaas__Queue__DiskReserveBytes"],
-        default: "256MiB",
-        doc: "Space on the store's disk that is reserved for the log and for accepted requests. Asynchronous calls \
-              that would use it get 507.",
-        value: Bytes(0..=1024 * TIB, |draft, n| draft.config.queue.disk_reserve = n),
+        default: "",
+        doc: "Space on the store's volume that is reserved for the log and for accepted requests. Asynchronous calls \
+              that would use it get 507. When not set: a sixteenth of the volume, and at most 256 MiB.",
+        value: Text(FILE_BYTES, |draft, text| {
+            set(&mut draft.config.queue.disk_reserve, size(text, 0..=1024 * TIB, FILE_BYTES))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__AdminTokenFile"],
@@ -549,8 +594,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Events__FileBytes"],
         default: "",
         doc: "Disk budget for event bodies; beyond it publishers get 429. A client may not use more than it leaves \
-              free for others. When not set: half of the disk, and at most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` \
-              applies too: below it publishers get 507.",
+              free for others. When not set: 1/32 of the store's volume, or without a store half of the disk, and at \
+              most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",
         value: Text(FILE_BYTES, |draft, text| {
             set(&mut draft.config.events.file_bytes, size(text, 0..=1024 * TIB, FILE_BYTES))
         }),

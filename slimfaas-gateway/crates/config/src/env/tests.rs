@@ -39,14 +39,15 @@ fn check_invalid(pairs: &[(&str, &str)], problems: &[&str]) {
 
 fn default_limits() -> Limits {
     Limits {
-        connections: 16_384,
+        connections: None,
+        memory_bytes: None,
         headers_timeout: Duration::from_secs(30),
         keep_alive_timeout: Duration::from_secs(300),
         header_bytes: 65_536,
         body_bytes: 17_179_869_184,
         body_bytes_per_second: 240,
         body_rate_grace: Duration::from_secs(10),
-        buffered_bytes: 24 << 20,
+        buffered_bytes: None,
         response_bytes_per_second: 240,
         response_rate_grace: Duration::from_secs(30),
         h2_streams: 256,
@@ -75,6 +76,9 @@ fn the_defaults() {
         awake_when_never_called: false,
         scrape_interval: Duration::from_secs(5),
         store_directory: Some("/var/lib/slimfaas".into()),
+        store_volume_bytes: None,
+        store_is_ephemeral: false,
+        store_version_max: None,
         queue: QueueLimits {
             function_requests: 1_000_000,
             function_bytes: None,
@@ -83,7 +87,7 @@ fn the_defaults() {
             dead_letters: 10_000,
             dead_age: Duration::from_secs(7 * 24 * 3600),
             body_bytes: 1 << 30,
-            disk_reserve: 256 << 20,
+            disk_reserve: None,
         },
         events: EventLimits {
             at_once: 1024,
@@ -129,18 +133,19 @@ fn the_defaults() {
     assert_eq!(load([]), Ok(Loaded { config: expected, warnings: vec![] }));
 }
 
-/// Returns limits that all differ from their defaults.
+/// Returns limits that differ from their defaults, where they have one.
 fn other_limits() -> Limits {
     let second = Duration::from_secs(1);
     Limits {
-        connections: 1,
+        connections: None,
+        memory_bytes: None,
         headers_timeout: second,
         keep_alive_timeout: second,
         header_bytes: 1,
         body_bytes: 1,
         body_bytes_per_second: 1,
         body_rate_grace: second,
-        buffered_bytes: 1,
+        buffered_bytes: None,
         response_bytes_per_second: 1,
         response_rate_grace: second,
         h2_streams: 1,
@@ -174,6 +179,9 @@ fn every_field_has_an_option() {
         awake_when_never_called: true,
         scrape_interval: second,
         store_directory: None,
+        store_volume_bytes: None,
+        store_is_ephemeral: true,
+        store_version_max: None,
         queue: QueueLimits {
             function_requests: 1,
             // Nothing by default.
@@ -183,7 +191,7 @@ fn every_field_has_an_option() {
             dead_letters: 1,
             dead_age: second,
             body_bytes: 1,
-            disk_reserve: 1,
+            disk_reserve: None,
         },
         events: EventLimits {
             at_once: 1,

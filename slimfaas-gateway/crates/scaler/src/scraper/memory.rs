@@ -68,6 +68,12 @@ impl TriggerMemory {
         Self { queries, sources, look_back, steps: ScaleHistory::default(), replicas: None }
     }
 
+    /// Divides `bytes` of memory for samples among the sources.
+    pub(super) fn set_limit(&mut self, bytes: usize) {
+        let each = bytes / self.sources.len().max(1);
+        self.sources.values_mut().for_each(|source| source.samples.set_limit(each));
+    }
+
     /// Returns whether a trigger reads something else than the function's pods.
     pub(super) fn has_sources(&self) -> bool {
         self.sources.keys().any(Option::is_some)

@@ -264,6 +264,7 @@ pub struct Samples {
     /// Series by metric name and labels.
     series: BTreeMap<String, BTreeMap<Labels, VecDeque<Sample>>>,
     bytes: usize,
+    bytes_max: usize,
     /// Next time at which samples outside the window are removed.
     expire_at: Duration,
 }
@@ -274,7 +275,7 @@ pub struct SamplesFull;
 
 impl fmt::Display for SamplesFull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the samples of the function's triggers would exceed {STORED_BYTES_MAX} bytes")
+        f.write_str("the samples of the function's triggers exceed their memory: use fewer series or shorter ranges")
     }
 }
 
@@ -283,7 +284,12 @@ impl std::error::Error for SamplesFull {}
 impl Samples {
     /// Creates a store that keeps samples for `window`: the longest range or look-back time of the queries.
     pub fn new(window: Duration) -> Self {
-        Self { window, series: BTreeMap::new(), bytes: 0, expire_at: Duration::ZERO }
+        Self { window, series: BTreeMap::new(), bytes: 0, bytes_max: STORED_BYTES_MAX, expire_at: Duration::ZERO }
+    }
+
+    /// Limits the memory to `bytes`, or to the default if that is less. Recorded samples stay until they expire.
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.bytes_max = bytes.min(STORED_BYTES_MAX);
     }
 
     /// Adds what was scraped at `at`. `instance` tells the series of one pod from those of another.
@@ -313,7 +319,7 @@ impl Samples {
         let added = readings.iter().map(|reading| {
             SAMPLE_BYTES + if is_known(reading) { 0 } else { series_bytes(&reading.metric, &reading.labels) }
         });
-        if self.bytes + added.sum::<usize>() > STORED_BYTES_MAX {
+        if self.bytes + added.sum::<usize>() > self.bytes_max {
             return Err(SamplesFull);
         }
         let at_millis = millis(at);

@@ -312,18 +312,6 @@ fn only_a_scale_down_excludes_a_gateway_of_a_stateful_set() {
 }
 
 #[test]
-fn a_gateway_that_was_created_late_may_have_predecessors() {
-    let mut index = index();
-    index.put_workload(workload(WorkloadKind::StatefulSet, "gw", "slimfaas", 5, json!(null)));
-    let set = PodOwner { namespace: DEMO.into(), kind: "StatefulSet".into(), name: "slimfaas".into() };
-    for (created, expected) in [(5, false), (5 + FIRST_PODS_SECS, false), (6 + FIRST_PODS_SECS, true)] {
-        let gateway = pod("g", ("StatefulSet", "gw", "slimfaas"), "10.0.0.3", true);
-        index.put_pod(PodFacts { created, ..gateway });
-        assert_eq!(index.desired_pods(&set).have_run, expected, "{created}");
-    }
-}
-
-#[test]
 fn a_gateway_of_a_replica_set_that_ends_is_excluded() {
     let mut index = index();
     let mut ending = pod("b", ("ReplicaSet", "rs", "slimfaas"), "10.0.0.2", true);

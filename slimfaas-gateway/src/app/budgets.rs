@@ -1,0 +1,93 @@
+//! Combines the budgets that follow from the memory limit and the volume with the options, which take precedence.
+
+use slimfaas_config::{Config, QueueLimits};
+use slimfaas_runtime::resources::{MEMORY_BYTES_MIN, ProcessBudget, ProcessResources};
+use slimfaas_store::budget::{StoreBudget, VOLUME_BYTES_MIN};
+use slimfaas_store::state::queue::command::QueueQuota;
+
+/// The effective budgets of a gateway.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Budgets {
+    /// Memory limit in bytes.
+    pub(super) memory: Option<u64>,
+    /// Size of the store's volume in bytes; `None` without a store.
+    volume: Option<u64>,
+    pub(super) process: ProcessBudget,
+    pub(super) store: StoreBudget,
+    /// Limits of the queue that this gateway asks for.
+    pub(super) queue: QueueQuota,
+}
+
+impl Budgets {
+    pub(super) fn new(config: &Config, volume: Option<u64>) -> Self {
+        let resources = ProcessResources::of_process();
+        let (size, memory) = (volume.unwrap_or(u64::MAX), config.limits.memory_bytes.or(resources.memory));
+        let (mut process, mut store) = (ProcessBudget::new(size, memory), StoreBudget::new(size, memory));
+        process.connections = config.limits.connections.unwrap_or(process.connections).min(resources.connections());
+        process.body_memory = config.limits.buffered_bytes.unwrap_or(process.body_memory);
+        process.event_files = config.events.file_bytes.unwrap_or(process.event_files);
+        store.reserve = config.queue.disk_reserve.unwrap_or(store.reserve);
+        Self { memory, volume, process, store, queue: quota(&config.queue, &store) }
+    }
+
+    /// Logs the budgets, and warns of those that do not fit.
+    pub(super) fn log(&self) {
+        let Self { memory, volume, process, store, queue } = *self;
+        tracing::info!(memory, volume, ?process, ?store, ?queue, "derived budgets");
+        for warning in self.warnings() {
+            tracing::warn!(memory, volume, "{warning}");
+        }
+    }
+
+    fn warnings(&self) -> impl Iterator<Item = &'static str> {
+        let (memory, volume) = (self.memory.unwrap_or(u64::MAX), self.volume.unwrap_or(u64::MAX));
+        [
+            (memory < MEMORY_BYTES_MIN, "the gateway may run out of memory: raise its limit to at least 60Mi"),
+            (volume < VOLUME_BYTES_MIN, "the store may overflow its volume: enlarge it to at least 8Mi"),
+            (
+                self.queue.total_bytes > volume / 8,
+                "a full queue may overflow the volume: enlarge it to 8 times SlimFaas__Queue__Bytes, or lower that",
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(applies, warning)| applies.then_some(warning))
+    }
+}
+
+fn quota(options: &QueueLimits, budget: &StoreBudget) -> QueueQuota {
+    let total_bytes = options.total_bytes.unwrap_or(budget.queue);
+    let function_bytes = options.function_bytes.unwrap_or(total_bytes / 2);
+    QueueQuota {
+        function_requests: options.function_requests,
+        function_bytes,
+        total_requests: options.total_requests,
+        total_bytes,
+        dead_letters: options.dead_letters,
+        // The state machine also limits the dead letters of all functions to half of the queue.
+        dead_bytes: function_bytes,
+        dead_age_ms: u64::try_from(options.dead_age.as_millis()).unwrap_or(u64::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_default_to_parts_of_the_volume() {
+        /// All sizes are in MiB. `expected`: the queue, one function, its dead letters, and the reserve.
+        #[track_caller]
+        fn check(volume: u64, options: &[(&str, u64)], expected: [u64; 4], warnings: usize) {
+            let options = options.iter().map(|(name, mib)| (format!("SlimFaas__Queue__{name}"), format!("{mib}MiB")));
+            let budgets = Budgets::new(&slimfaas_config::env::load(options).unwrap().config, Some(volume << 20));
+            let Budgets { queue, store, .. } = budgets;
+            let found = [queue.total_bytes, queue.function_bytes, queue.dead_bytes, store.reserve];
+            assert_eq!((found.map(|bytes| bytes >> 20), budgets.warnings().count()), (expected, warnings));
+        }
+        check(2048, &[], [256, 128, 128, 128], 0);
+        check(1 << 20, &[], [8192, 4096, 4096, 256], 0);
+        check(2048, &[("BytesPerFunction", 8), ("DiskReserveBytes", 1)], [256, 8, 8, 1], 0);
+        check(2048, &[("Bytes", 512)], [512, 256, 256, 128], 1);
+        check(4, &[], [0; 4], 1);
+    }
+}

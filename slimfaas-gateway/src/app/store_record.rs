@@ -1,0 +1,27 @@
+//! Reports the store that this gateway leads to the cluster, which records it.
+
+use std::time::Duration;
+
+use slimfaas_model::peer::StoreRecord;
+use slimfaas_runtime::drain;
+use slimfaas_store::Store;
+use slimfaas_store::status::ProblemKind::{Opening, Replaced, SplitBrain};
+use tokio::sync::watch;
+
+/// Interval between checks. Watching the role instead would wake the task for every log entry.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(store: Store, led: watch::Sender<Option<StoreRecord>>, mut end: drain::Watch) {
+    while tokio::time::timeout(POLL_INTERVAL, end.signaled()).await.is_err() {
+        let record = led_by(&store);
+        led.send_if_modified(|known| std::mem::replace(known, record) != *known);
+    }
+}
+
+/// Returns `None` unless this gateway leads the only valid store.
+fn led_by(store: &Store) -> Option<StoreRecord> {
+    let (me, voters) = (store.status(), store.voters());
+    let leads = me.leader.as_ref() == Some(&me.name) && voters.contains_key(&me.node);
+    let is_contested = [Opening, SplitBrain, Replaced].into_iter().any(|kind| me.has(kind));
+    (leads && !is_contested).then(|| StoreRecord { cluster: me.cluster, voters: voters.into_values().collect() })
+}

@@ -1,0 +1,191 @@
+//! The Unix socket through which `slimfaas store` administers a gateway's store: its protocol, server and address.
+//!
+//! A connection carries one [`AdminRequest`] and one [`AdminReply`], each as a line of JSON. A backup follows the
+//! request to restore it, or the reply to take it. Only the gateway's user and root are served: they can read and
+//! delete the files anyway, so no token is needed.
+
+mod status;
+
+use std::fs::{File, Permissions};
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use slimfaas_store::{StoreAdmin, private};
+use tokio::sync::Semaphore;
+
+pub use self::status::{StoreStatusView, format_bytes};
+
+const SOCKET_FILE: &str = "admin.sock";
+
+/// Time without progress after which a transfer is aborted, as it excludes other operations.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of connections that are served at once. Each takes a thread.
+const CONNECTIONS_MAX: usize = 4;
+
+/// Maximum size of a request or a reply, without its backup.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+
+/// Delay before the socket is created again, for example on a disk that was full.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A method of [`StoreAdmin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdminOperation {
+    /// See [`StoreAdmin::status`].
+    Status,
+    /// See [`StoreAdmin::backup`].
+    Backup,
+    /// See [`StoreAdmin::restore`].
+    Restore,
+    /// See [`StoreAdmin::recover`].
+    Recover,
+    /// See [`StoreAdmin::reset`].
+    Reset,
+}
+
+/// The client's message.
+#[derive(Serialize, Deserialize)]
+pub struct AdminRequest {
+    /// The operation to execute.
+    pub operation: AdminOperation,
+    /// True to skip its safety checks.
+    pub force: bool,
+}
+
+/// The server's message. A [`StoreStatusView`] or a backup follows it, if the request was for one.
+pub type AdminReply = Result<(), String>;
+
+/// Writes a message.
+///
+/// # Errors
+///
+/// Fails if the connection does.
+pub fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(format!("{}\n", serde_json::to_string(message)?).as_bytes())
+}
+
+/// Reads a message.
+///
+/// # Errors
+///
+/// Fails if the connection ends or times out, or the message is malformed.
+pub fn receive<T: DeserializeOwned>(stream: impl BufRead) -> io::Result<T> {
+    let mut line = String::new();
+    stream.take(LINE_BYTES_MAX).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+/// Connects to the gateway whose store is in `dir`. Returns `None` if none listens there.
+///
+/// # Errors
+///
+/// Fails if this user may not open the directory or the socket.
+pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
+    match with_address(dir, |address| UnixStream::connect(address)) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
+        connected => private::if_exists(connected),
+    }
+}
+
+/// Names the socket by a descriptor of its directory if the path exceeds the 108 bytes of an address (`unix(7)`).
+fn with_address<T>(dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
+    let path = dir.join(SOCKET_FILE);
+    if let Some(path) = path.to_str().filter(|path| std::os::unix::net::SocketAddr::from_pathname(path).is_ok()) {
+        return open(path);
+    }
+    let dir = File::open(dir)?;
+    open(&format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd()))
+}
+
+/// Serves the socket until it is aborted.
+pub(crate) async fn run(admin: StoreAdmin) {
+    let (permits, mut has_warned) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), false);
+    loop {
+        if let Err(error) = listen(&admin, &permits).await
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            tracing::warn!(%error, "failed to listen on {SOCKET_FILE} for `slimfaas store`; will retry");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> {
+    let listener = admin.spawn(|admin| with_address(&admin.volume().dir, bind)).await??;
+    let listener = tokio::net::UnixListener::from_std(listener)?;
+    loop {
+        let permit = Arc::clone(permits).acquire_owned().await.expect("it is never closed");
+        let (stream, _) = listener.accept().await?;
+        // Another user may have connected before the mode was set.
+        if [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid()) {
+            let stream = stream.into_std()?;
+            admin.spawn(move |admin| {
+                let _permit = permit;
+                serve_connection(admin, &stream);
+            });
+        }
+    }
+}
+
+/// Replaces the socket of a former process: this one has the lock on the directory.
+fn bind(address: &str) -> io::Result<UnixListener> {
+    private::if_exists(std::fs::remove_file(address))?;
+    let listener = UnixListener::bind(address)?;
+    std::fs::set_permissions(address, Permissions::from_mode(0o600))?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+/// Executes the request of an authorized connection. Blocks.
+pub fn serve_connection(admin: &StoreAdmin, stream: &UnixStream) {
+    if let Err(error) = execute(admin, stream) {
+        tracing::debug!(%error, "lost the connection of `slimfaas store`");
+    }
+}
+
+fn execute(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
+    let reply = |reply: AdminReply| send(stream, &reply);
+    let mut input = BufReader::new(stream);
+    let AdminRequest { operation, force } = receive(&mut input)?;
+    let outcome = match operation {
+        AdminOperation::Status => {
+            return reply(Ok(())).and_then(|()| send(stream, &StoreStatusView::of(&admin.status())));
+        }
+        AdminOperation::Backup => match admin.backup() {
+            Ok(backup) => return reply(Ok(())).map(|()| backup.write_to(stream)),
+            Err(error) => Err(error),
+        },
+        AdminOperation::Restore => admin.restore(input, force),
+        AdminOperation::Recover => admin.recover(force),
+        AdminOperation::Reset => admin.reset(force),
+    };
+    reply(outcome.map_err(|error| error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_a_stale_socket_in_a_directory_with_a_long_path() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = scratch.path().join("d".repeat(200));
+        std::fs::create_dir(&dir).unwrap();
+        assert!(connect(&dir).unwrap().is_none());
+        drop(with_address(&dir, bind).unwrap());
+        let _listener = with_address(&dir, bind).unwrap();
+        assert!(connect(&dir).unwrap().is_some());
+        assert_eq!(std::fs::metadata(dir.join(SOCKET_FILE)).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}

@@ -53,11 +53,25 @@ spec:
             runbook: >-
               The dashboard's Queues page shows the status of each attempt; correct the function, then replay or delete
               them.
+        - alert: SlimFaasDeadLettersEvicted
+          # `increase` would miss evictions before a new queue's first sample.
+          expr: |-
+            max by (namespace, function) (slimfaas_async_dead_letters_evicted_total) > (
+              max by (namespace, function) (slimfaas_async_dead_letters_evicted_total offset 15m)
+              or 0 * max by (namespace, function) (slimfaas_async_dead_letters_evicted_total)
+            )
+          labels: {severity: critical}
+          annotations:
+            summary: >-
+              Dead letters of {{ $labels.namespace }}/{{ $labels.function }} exceed a limit, and the oldest are lost.
+            runbook: >-
+              Pause the queue until the function is corrected, then replay or delete its dead letters; see
+              docs/asynchronous.md#dead-letters.
 
     - name: slimfaas-gateways
       rules:
         - alert: SlimFaasNoLeader
-          # A leader without a quorum still reports itself as leader, so running voters are counted too.
+          # Also fires if the running voters are no majority.
           expr: |-
             sum by (namespace) (slimfaas_store_leads) == 0
             or 2 * sum by (namespace) (slimfaas_store_votes) <= max by (namespace) (slimfaas_store_voters)
@@ -69,7 +83,58 @@ spec:
               are refused.
             runbook: >-
               A majority of the gateways must run and reach each other at port 3262; look for missing pods, network
-              policies, and errors in their logs.
+              policies, and errors in their logs. If volumes are lost, see docs/operations.md#quorum-loss.
+        - alert: SlimFaasLogConflict
+          expr: slimfaas_store_problem{kind="log_conflict"} == 1
+          labels: {severity: critical}
+          annotations:
+            summary: >-
+              {{ $labels.namespace }}/{{ $labels.pod }} has committed requests that the leader lacks.
+            runbook: >-
+              Keep this volume, which may be their only copy, and follow docs/operations.md#troubleshooting.
+        - alert: SlimFaasStoreDiverged
+          expr: slimfaas_store_problem{kind="diverged"} == 1
+          labels: {severity: critical}
+          annotations:
+            summary: >-
+              The state of {{ $labels.namespace }}/{{ $labels.pod }} differs from a peer's at the same log index.
+            runbook: >-
+              Take a backup on each gateway, and follow docs/operations.md#troubleshooting.
+        - alert: SlimFaasSplitBrain
+          # Gateways that cannot reach each other do not report the problem, so leaders are counted too.
+          expr: |-
+            sum by (namespace) (slimfaas_store_problem{kind="split_brain"}) > 0
+            or sum by (namespace) (slimfaas_store_leads) > 1
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: The gateways in {{ $labels.namespace }} use more than one store.
+            runbook: Compare them with `slimfaas store status`, and follow docs/operations.md#troubleshooting.
+        - alert: SlimFaasStoreUnavailable
+          expr: slimfaas_store_problem{kind=~"disk_stalled|failed|corrupt|other_version|awaiting_peers"} == 1
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: >-
+              {{ $labels.namespace }}/{{ $labels.pod }} cannot use its store: {{ $labels.kind }}.
+            runbook: >-
+              `slimfaas store status` names the cause and the next step; see docs/operations.md#troubleshooting.
+        - alert: SlimFaasStoreNotJoined
+          expr: slimfaas_store_problem{kind=~"opening|no_leader|replaced|catching_up|under_replicated"} == 1
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              {{ $labels.namespace }}/{{ $labels.pod }} reports a missing copy of the store: {{ $labels.kind }}.
+            runbook: >-
+              Restart no other gateway. Run `slimfaas store status`, and see docs/operations.md#troubleshooting.
+        - alert: SlimFaasQueueNearlyFull
+          expr: max by (namespace) (slimfaas_store_queued_bytes / slimfaas_store_quota_bytes) > 0.8
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: Queued requests in {{ $labels.namespace }} use {{ $value | humanizePercentage }} of their quota.
+            runbook: Callers get 429 at the limit. To make room, see docs/operations.md#full-disk.
         - alert: SlimFaasGatewaySilent
           expr: max by (namespace) (slimfaas_peers_silent) > 0
           for: 2m
@@ -90,11 +155,13 @@ spec:
               Check that the pod runs and that its disk is not slow (slimfaas_store_sync_seconds_total); until it has
               caught up, restart no other gateway.
         - alert: SlimFaasDiskFull
-          expr: sum by (namespace, pod) (increase(slimfaas_rejections_total{reason="storage-full"}[5m])) > 0
+          expr: |-
+            sum by (namespace, pod) (slimfaas_store_problem{kind="disk_full"}) > 0
+            or sum by (namespace, pod) (increase(slimfaas_rejections_total{reason="storage-full"}[5m])) > 0
           labels: {severity: critical}
           annotations:
             summary: "{{ $labels.namespace }}/{{ $labels.pod }} refuses to store requests: a disk is nearly full."
-            runbook: Delete dead letters, let queues drain, or give the gateways larger volumes.
+            runbook: Free space on the volumes, or enlarge them; see docs/operations.md#full-disk.
         - alert: SlimFaasForgedTags
           expr: sum by (namespace, pod) (increase(slimfaas_agent_tags_forged_total[10m])) > 0
           labels: {severity: critical}

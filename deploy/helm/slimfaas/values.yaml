@@ -40,12 +40,13 @@ ingress:
     - {path: /status-functions, pathType: Exact}
 
 persistence:
-  # This is immutable in an existing StatefulSet; see docs/kubernetes.md#upgrade.
-  enabled: false
+  # false: an emptyDir, whose queued requests are lost with the last pod. To change this, the size or the class of an
+  # installation, see docs/kubernetes.md#change-the-storage.
+  enabled: true
   size: 2Gi
   # Empty: the cluster's default class.
   storageClass: ""
-  # PVC retention policy on uninstall and scale-down: Retain or Delete.
+  # PVC retention policy on uninstall and scale-down: Retain or Delete. Scaling to zero is a scale-down too.
   whenDeleted: Retain
   whenScaled: Retain
 

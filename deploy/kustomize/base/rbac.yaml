@@ -38,7 +38,7 @@ rules:
     verbs: [create]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [slimfaas]
+    resourceNames: [slimfaas, slimfaas-store]
     verbs: [get, update]
   # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access
   # to other Secrets, and grants less than creating Jobs does.

@@ -66,8 +66,14 @@ spec:
             - {name: data, mountPath: /var/lib/slimfaas}
             - {name: admin-token, mountPath: /etc/slimfaas/admin, readOnly: true}
       volumes:
-        - name: data
-          emptyDir: {}
         # Optional. The entry `token` grants admin access, and `viewer-token` read-only access.
         - name: admin-token
           secret: {secretName: slimfaas-admin, optional: true}
+  # With `whenScaled: Delete`, scaling to zero would delete every copy of the queues.
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  # Needs a default StorageClass; see docs/kubernetes.md#storage.
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 2Gi}}

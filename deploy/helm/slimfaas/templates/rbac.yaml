@@ -20,7 +20,7 @@ rules:
     verbs: [create]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [slimfaas]
+    resourceNames: [slimfaas, slimfaas-store]
     verbs: [get, update]
   {{- if not .Values.peerKey.existingSecret }}
   # The first gateway creates the peer key. RBAC cannot restrict `create` by resource name, but it gives no read access

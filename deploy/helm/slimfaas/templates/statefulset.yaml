@@ -1,3 +1,10 @@
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "slimfaas" }}
+{{- $installed := not (empty .spec.volumeClaimTemplates) }}
+{{- if ne $installed $.Values.persistence.enabled }}
+{{- $advice := "set persistence.enabled=%t, or see docs/kubernetes.md#change-the-storage" }}
+{{- fail (printf (cat "Kubernetes cannot change the volumes of the installed StatefulSet:" $advice) $installed) }}
+{{- end }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -124,7 +131,7 @@ spec:
       volumes:
         {{- if not .Values.persistence.enabled }}
         - name: data
-          emptyDir: {}
+          emptyDir: {sizeLimit: {{ .Values.persistence.size | quote }}}
         {{- end }}
         {{- with .Values.peerKey.existingSecret }}
         - name: peer-key

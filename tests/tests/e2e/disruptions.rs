@@ -20,7 +20,8 @@ fn rollouts_scaling_and_restarts_fail_no_request() -> Result<()> {
         return Ok(());
     };
     let min = ("SlimFaas/ReplicasMin", "1");
-    fixture.apply(&Workload { replicas: 2, annotations: &[FUNCTION, min], ..Workload::default() }.yaml())?;
+    let function = Workload { replicas: 2, annotations: &[FUNCTION, min], pre_stop: true, ..Workload::default() };
+    fixture.apply(&function.yaml())?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, 2)?;
 

@@ -17,6 +17,9 @@ pub(super) struct Workload<'a> {
     pub(super) start_delay: u32,
     /// CPU request of the container in millicores; zero for none.
     pub(super) cpu_request: u32,
+    /// Delays SIGTERM with a `preStop` hook. Without one, the function closes its connections at the same time as the
+    /// gateway learns that the pod is terminating, and a POST that is sent in between fails.
+    pub(super) pre_stop: bool,
 }
 
 /// Annotation that makes a workload a function.
@@ -33,6 +36,7 @@ impl Default for Workload<'_> {
             port: Some(8080),
             start_delay: 0,
             cpu_request: 0,
+            pre_stop: false,
         }
     }
 }
@@ -61,6 +65,9 @@ impl Workload<'_> {
         );
         if self.cpu_request > 0 {
             yaml += &format!("        resources: {{requests: {{cpu: {}m}}}}\n", self.cpu_request);
+        }
+        if self.pre_stop {
+            yaml += "        lifecycle: {preStop: {sleep: {seconds: 5}}}\n";
         }
         if let Some(port) = self.port {
             yaml += &format!("        ports:\n        - {{containerPort: {port}}}\n");

@@ -167,6 +167,15 @@ impl Gateway {
             .with_context(|| self.log())
     }
 
+    /// Waits until `/ready` has this status and names a problem of the store, and the metrics show it too.
+    pub fn wait_for_store_problem(&self, kind: &str, status: u16) -> Result<()> {
+        let is_shown = |ready: client::Answer| ready.status == status && ready.text().contains(kind);
+        let awaited = format!("{status} with {kind}");
+        client::eventually(&awaited, TIMEOUT, || Ok(is_shown(self.get("/ready")?).then_some(())))
+            .with_context(|| self.log())?;
+        self.wait_for_metric("slimfaas_store_problem", &[&format!("kind=\"{kind}\"")], 1)
+    }
+
     /// Waits until the shutdown has begun: `/ready` fails, or the port is closed.
     pub fn wait_until_draining(&self) -> Result<()> {
         let is_ready = || self.get("/ready").is_ok_and(|answer| answer.status == 200);

@@ -17,6 +17,7 @@ pub mod http2;
 pub mod kafka;
 pub mod manifests;
 pub mod metrics;
+pub mod nodes;
 mod ports;
 pub mod process;
 pub mod random;

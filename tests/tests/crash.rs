@@ -10,6 +10,7 @@ mod crash {
 
     mod checker;
     mod cluster;
+    mod disk_faults;
     mod history;
     mod load;
     mod namespaces;
@@ -19,7 +20,7 @@ mod crash {
 
     mod clocks;
     mod corruption;
-    mod full_disk;
+    mod disks;
     mod kills;
     mod limits;
     mod lost_disk;

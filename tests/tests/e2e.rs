@@ -15,12 +15,14 @@ mod e2e {
     mod freezable;
     mod functions;
     mod load;
+    mod release;
 
     mod asynchronous;
     mod bad_manifests;
     mod cold_starts;
     mod disruptions;
     mod events;
+    mod flood;
     mod freezing;
     mod identity;
     mod jobs;
@@ -31,6 +33,8 @@ mod e2e {
     mod migration;
     mod outage;
     mod permissions;
+    mod runbooks;
     mod scaling;
+    mod volumes;
     mod walkthrough;
 }

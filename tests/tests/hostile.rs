@@ -4,6 +4,7 @@
 mod hostile {
     mod buffers;
     mod connections;
+    mod flood;
     mod gateways;
     mod jobs;
     mod paths;

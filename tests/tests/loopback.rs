@@ -9,7 +9,10 @@ mod loopback {
     use slimfaas_tests::{backend, gateway};
 
     mod asynchronous;
+    mod backup;
     mod dashboard;
+    mod early_responses;
+    mod ephemeral;
     mod events;
     mod failures;
     mod forwarding;
@@ -22,6 +25,7 @@ mod loopback {
     mod nodes;
     mod old_stores;
     mod openapi;
+    mod outcomes;
     mod retries;
     mod scaling;
     mod slowness;

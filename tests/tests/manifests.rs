@@ -39,7 +39,7 @@ const EVERYTHING: &[&str] = &[
     "namespaces={functions,jobs}",
     "service.type=NodePort,service.nodePort=30021,service.annotations.a=b",
     "ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
-    "persistence.enabled=true,persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
+    "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine",
     "agent.enabled=true,agent.existingSecret=mine,agent.image.tag=dev,agent.resources.limits.memory=64Mi",
     "agent.freezing.enabled=true,agent.freezing.quietSeconds=30,agent.freezing.pageOutSeconds=60",
@@ -122,7 +122,7 @@ fn every_kustomization_builds() -> Result<()> {
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
     let overlays =
-        ["agent", "dev", "freezing", "ha", "ingress", "kafka", "monitoring", "namespaces", "nodeport", "persistent"];
+        ["agent", "dev", "ephemeral", "freezing", "ha", "ingress", "kafka", "monitoring", "namespaces", "nodeport"];
     let expected = overlays.map(|name| format!("kustomize/overlays/{name}"));
     let expected = expected.into_iter().chain(
         ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
@@ -194,6 +194,18 @@ fn the_chart_installs_the_overlays_of_kafka_and_monitoring() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn storage_is_persistent_unless_ephemeral_is_chosen() -> Result<()> {
+    let Some(renderer) = renderer("storage_is_persistent_unless_ephemeral_is_chosen") else { return Ok(()) };
+    let base = base(&renderer)?;
+    let set = &find(&base, "StatefulSet/default/slimfaas")?["spec"];
+    assert_eq!(set["volumeClaimTemplates"][0]["metadata"]["name"], "data");
+    let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays/ephemeral"))?)?;
+    let installed = objects(&renderer.chart("default", &["persistence.enabled=false"])?)?;
+    assert_same(&without_labels(installed)?, &without_labels(overlay)?);
+    Ok(())
+}
+
 fn without_labels(objects: Vec<Value>) -> Result<BTreeMap<String, Value>> {
     let strip = |(identity, mut object): (String, Value)| {
         object["metadata"].as_object_mut().context("an object has metadata")?.remove("labels");
@@ -243,7 +255,7 @@ fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
 fn another_namespace_and_all_components_together() -> Result<()> {
     let Some(renderer) = renderer("another_namespace_and_all_components_together") else { return Ok(()) };
     let scratch = Scratch::new("kustomize")?;
-    gateway_elsewhere(scratch.path(), &["ha", "nodeport", "ingress", "persistent"])?;
+    gateway_elsewhere(scratch.path(), &["ha", "nodeport", "ingress", "ephemeral"])?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
     assert_eq!(objects.len(), base(&renderer)?.len() + 1);
     for object in &objects {
@@ -257,7 +269,7 @@ fn another_namespace_and_all_components_together() -> Result<()> {
     let kept = set["volumeClaimTemplates"].as_array().map(Vec::len);
     let volumes: Vec<_> = set["template"]["spec"]["volumes"].as_array().into_iter().flatten().collect();
     let names: Vec<_> = volumes.iter().map(|volume| &volume["name"]).collect();
-    assert_eq!((kept, names), (Some(1), vec![&json!("admin-token")]));
+    assert_eq!((kept, names), (None, vec![&json!("data"), &json!("admin-token")]));
     let service = &find(&objects, "Service/elsewhere/slimfaas")?["spec"];
     assert_eq!((&service["type"], &service["ports"][0]["nodePort"]), (&json!("NodePort"), &json!(30021)));
     find(&objects, "Ingress/elsewhere/slimfaas").map(drop)
@@ -315,7 +327,7 @@ fn names_stay_text_in_the_chart() -> Result<()> {
     let values = [
         "namespaces={2e3}",
         "ingress.enabled=true,ingress.host=*.example.com,ingress.className=3e3,ingress.tlsSecret=4e3",
-        "persistence.enabled=true,persistence.storageClass=5e3,peerKey.existingSecret=6e3",
+        "persistence.storageClass=5e3,peerKey.existingSecret=6e3",
         "image.pullSecrets={7e3},priorityClassName=8e3,monitoring.enabled=true",
         "agent.enabled=true,agent.existingSecret=9e3,agent.image.tag=1e4",
     ];
@@ -395,8 +407,8 @@ fn permissions_are_exactly_these() -> Result<()> {
     let lease = [
         json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["create"]}),
         json!({
-            "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "resourceNames": ["slimfaas"],
-            "verbs": ["get", "update"],
+            "apiGroups": ["coordination.k8s.io"], "resources": ["leases"],
+            "resourceNames": ["slimfaas", "slimfaas-store"], "verbs": ["get", "update"],
         }),
     ];
     let key = [

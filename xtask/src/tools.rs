@@ -85,6 +85,7 @@ pub fn install_all() -> Result<()> {
     }
     install("axe.js", &sources.join("axe"), install_axe)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
+    install("uvicorn-fastapi", &sources.join("fastapi"), install_fastapi)?;
     install("wstest", &sources.join("autobahn"), build_autobahn).map(drop)
 }
 
@@ -141,20 +142,39 @@ fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) 
     Ok(binary)
 }
 
-/// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho` beside it.
-fn build_autobahn(binary: &Path) -> Result<()> {
-    let python = python2()?;
-    let sources = repository().join("xtask/tools/autobahn");
-    let packages = dir()?.join("wstest.build/packages");
+/// Installs the `requirements.txt` of `sources` into an empty directory for the tool `name`, and returns it.
+fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
+    let packages = dir()?.join(format!("{name}.build/packages"));
     if packages.is_dir() {
         fs::remove_dir_all(&packages)?;
     }
-    let mut pip = Command::new(&python);
+    let mut pip = Command::new(python);
     pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"]);
     pip.arg(sources.join("requirements.txt")).arg("--target").arg(&packages);
     // Silences the end-of-support warnings of Python 2.
     pip.env("PYTHONWARNINGS", "ignore").env("PIP_NO_PYTHON_VERSION_WARNING", "1");
     run(&mut pip)?;
+    Ok(packages)
+}
+
+/// Installs `binary`, which runs uvicorn with FastAPI on its module path.
+fn install_fastapi(binary: &Path) -> Result<()> {
+    // The interpreter itself: tests run it without `PATH`, where a version manager's shim fails.
+    let python = packages::output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]))?;
+    let python = python.trim();
+    let packages = pip_install(Path::new(python), &repository().join("xtask/tools/fastapi"), "fastapi")
+        .context("FastAPI needs Python 3.11 or later with pip")?;
+    let script = format!("#!/bin/sh\nexport PYTHONPATH='{}'\nexec '{python}' -m uvicorn \"$@\"\n", packages.display());
+    fs::write(binary, script)?;
+    fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    Ok(())
+}
+
+/// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho` beside it.
+fn build_autobahn(binary: &Path) -> Result<()> {
+    let python = python2()?;
+    let sources = repository().join("xtask/tools/autobahn");
+    let packages = pip_install(&python, &sources, "wstest")?;
     let echo = binary.with_file_name("wsecho.py");
     fs::copy(sources.join("wsecho.py"), &echo)?;
     let client = "from autobahntestsuite.wstest import run; run()";

@@ -24,8 +24,8 @@ rules:
 - { level: None }
 ";
 
-/// Persistent volumes of each node: more than a test claims.
-const VOLUMES: usize = 8;
+/// Persistent volumes of each node. Each is used once, and a run of the e2e suite claims about 70 in total.
+const VOLUMES: usize = 128;
 
 /// A command line with one word per line.
 pub(crate) fn words(lines: &str) -> Vec<String> {

@@ -1,5 +1,8 @@
-//! The effect of a crash on a disk. A killed process keeps all its writes; a power failure keeps the synced ones, and
-//! possibly some of the others, reordered and torn.
+//! The faults of a disk, and the effect of a crash on it. A killed process keeps all its writes; a power failure keeps
+//! the synced ones, and possibly some of the others, reordered and torn.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use rand::Rng;
 use slimfaas_store::test_util::disk::{DiskChange, FileContent, SimulatedDisk};
@@ -8,6 +11,29 @@ use crate::rng::SharedRng;
 
 /// Disks write sectors of this size atomically.
 const SECTOR: usize = 512;
+
+/// The present faults of a pod's disk, which outlast its processes.
+#[derive(Clone, Debug)]
+pub struct DiskConditions {
+    /// Duration of a sync, in milliseconds.
+    pub sync_ms: RangeInclusive<u64>,
+    /// Simulated millisecond before which no sync returns. Lowering it does not end a sync that hangs already.
+    pub hangs_until_ms: u64,
+    pub is_full: bool,
+}
+
+impl Default for DiskConditions {
+    fn default() -> Self {
+        Self { sync_ms: 1..=2, hangs_until_ms: 0, is_full: false }
+    }
+}
+
+impl DiskConditions {
+    /// Draws the duration of a sync that starts at `now_ms`.
+    pub fn sync_time(&self, now_ms: u64, rng: &SharedRng) -> Duration {
+        Duration::from_millis(self.hangs_until_ms.saturating_sub(now_ms) + rng.within(self.sync_ms.clone()))
+    }
+}
 
 /// The way in which a process ends abruptly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

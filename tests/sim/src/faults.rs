@@ -2,9 +2,8 @@
 //! explore any of them in depth.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use crate::disk::Crash;
+use crate::disk::{Crash, DiskConditions};
 use crate::network::NetworkConditions;
 use crate::workload::FUNCTIONS;
 use crate::world::{Action, World, name_of};
@@ -23,6 +22,8 @@ pub enum Fault {
     OneWay,
     FlakyNetwork,
     SlowDisk,
+    HangingDisk,
+    FullDisk,
     WallClock,
     Resize,
     StopAll,
@@ -31,7 +32,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Kill,
         Self::KillLeader,
         Self::LoseDisk,
@@ -41,6 +42,8 @@ impl Fault {
         Self::OneWay,
         Self::FlakyNetwork,
         Self::SlowDisk,
+        Self::HangingDisk,
+        Self::FullDisk,
         Self::WallClock,
         Self::Resize,
         Self::StopAll,
@@ -136,14 +139,15 @@ impl Faults {
             Fault::OneWay => one_way(world, &running),
             Fault::FlakyNetwork => flaky_network(world),
             Fault::SlowDisk => {
-                let most = world.rng.weighted(&[(5, 20), (3, 200), (2, 1500)]);
-                world.fault(format!("the disk of {any} takes up to {most} ms"));
-                if let Some(pod) = world.pods.get(&any) {
-                    pod.disk_latency_ms.store(most, Ordering::Relaxed);
-                }
-                let lasts = world.rng.within(500..=5000);
-                world.at(lasts, Action::Heal);
+                let (least, most) =
+                    world.rng.weighted(&[(4, (10, 20)), (2, (100, 200)), (3, (500, 500)), (1, (750, 1500))]);
+                impair_disks(world, &any, |disk| disk.sync_ms = least..=most);
             }
+            Fault::HangingDisk => {
+                let until = world.now_ms + world.rng.within(1000..=8000);
+                impair_disks(world, &any, |disk| disk.hangs_until_ms = until);
+            }
+            Fault::FullDisk => impair_disks(world, &any, |disk| disk.is_full = true),
             Fault::WallClock => {
                 let most = world.rng.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
                 let skew =
@@ -225,11 +229,25 @@ fn come_back(world: &mut World, name: &Arc<str>) {
     // listed does not exist for it: new nodes would bootstrap a cluster of their own, which their rules allow.
     let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
     let all_have_logs = nodes.into_iter().all(|node| node.store.role().borrow().voters > 0);
-    if all_have_logs && world.rng.chance(0.5) {
+    // A node that is down may have lost its disk.
+    let others_run = world.running().len() + 1 >= world.size;
+    if all_have_logs && others_run && world.rng.chance(0.5) {
         world.unlist(name);
     }
     let after = world.rng.within(20..=4000);
     world.at(after, Action::Start(Arc::clone(name)));
+}
+
+/// Changes the disk of one node for a while, and those of none, some or all of the others.
+fn impair_disks(world: &mut World, one: &Arc<str>, change: impl Fn(&mut DiskConditions)) {
+    let others = world.rng.weighted(&[(4, 0.0), (1, 0.5), (1, 1.0)]);
+    for name in world.running() {
+        if name == *one || world.rng.chance(others) {
+            world.change_disk(&name, &change);
+        }
+    }
+    let lasts = world.rng.within(500..=5000);
+    world.at(lasts, Action::Heal);
 }
 
 fn partition(world: &mut World, running: &[Arc<str>]) {

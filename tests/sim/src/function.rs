@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery};
 use slimfaas_proxy::headers::ELEMENT_ID;
@@ -74,7 +75,7 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
     let delivered = match answer {
         Answer::Status(status) if takes < timeout => {
             tokio::time::sleep(takes).await;
-            Delivered::Status(status)
+            Delivered::Response(CompleteResponse::new(status))
         }
         Answer::Status(_) | Answer::TimesOut => {
             tokio::time::sleep(timeout).await;
@@ -86,7 +87,7 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
         }
         Answer::IsNotThere => Delivered::Unsent,
     };
-    if delivered == Delivered::Status(202) && functions.rng.chance(0.8) {
+    if delivered == Delivered::Response(CompleteResponse::new(202)) && functions.rng.chance(0.8) {
         let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
         journal.note(Event::CallsBack { request_id, after_ms, succeeded });
     }

@@ -6,6 +6,7 @@ mod completed;
 mod leaders;
 mod logs;
 mod lost;
+mod problems;
 mod refused;
 mod runs;
 
@@ -15,8 +16,7 @@ use std::sync::Arc;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_store::Role;
-use slimfaas_store::state::queue::function::FunctionQueue;
-use slimfaas_store::state::queue::request::{QueuedRequest, RequestPhase};
+use slimfaas_store::state::queue::request::{PeerRun, QueuedRequest, RequestPhase};
 use slimfaas_store::state::tables::{StateTable, TableReader};
 
 use crate::journal::Event;
@@ -41,7 +41,6 @@ fn violated(invariant: &'static str, problem: String) -> Verdict {
 pub struct Seen<'a> {
     pub node: &'a Node,
     pub role: Role,
-    pub queues: Vec<FunctionQueue>,
     /// The last applied entry, if any was applied since the last step.
     pub applied: Option<Applied>,
 }
@@ -77,7 +76,9 @@ pub struct Watch {
     budgets: budgets::Budgets,
     completed: completed::Completed,
     runs: runs::Runs,
-    /// The last two indices seen of each node's process.
+    /// The incarnation of each node to which its readings belong.
+    incarnations: BTreeMap<Arc<str>, PeerRun>,
+    /// The last two indices seen of each node.
     seen: BTreeMap<Arc<str>, (u64, u64)>,
 }
 
@@ -85,8 +86,8 @@ pub struct Watch {
 const FULL_STATE_EVERY: u64 = 5;
 
 impl Watch {
-    /// Forgets the readings of a node whose process was replaced.
-    pub fn forget(&mut self, node: &str) {
+    /// Forgets the readings of a node, whose state may have been reopened or replaced by a snapshot.
+    fn forget(&mut self, node: &str) {
         self.seen.remove(node);
         self.budgets.forget(node);
         self.completed.forget(node);
@@ -103,11 +104,13 @@ impl Watch {
     }
 
     pub fn node(&mut self, node: &Node, oracle: &Oracle) -> Verdict {
-        if let Some(reason) = &*node.store.failure().borrow() {
-            return violated("store", format!("{} failed: {reason}", node.name));
+        problems::check(node)?;
+        let me = node.store.me();
+        if self.incarnations.insert(Arc::clone(&node.name), me) != Some(me) {
+            self.forget(&node.name);
         }
         let applied = self.applied(node, false)?;
-        let seen = Seen { node, role: node.store.role().borrow().clone(), queues: node.store.queues(), applied };
+        let seen = Seen { node, role: node.store.role().borrow().clone(), applied };
         self.leaders.check(&seen)?;
         self.logs.check(&seen)?;
         self.budgets.check(&seen, &self.logs)?;
@@ -135,9 +138,10 @@ impl Watch {
         if seen.is_some_and(|(last, _)| last == index) {
             return Ok(None);
         }
+        // `problems` checks why a store is closed.
+        let Ok(state) = node.store.state() else { return Ok(None) };
         let (last, before) = seen.unwrap_or_default();
         self.seen.insert(Arc::clone(&node.name), (index, last));
-        let state = node.store.state().map_err(|error| unreadable(node, &error))?;
         let read = |after: u64, upto: u64| {
             let mut entries = Vec::new();
             for at in after + 1..=upto {

@@ -2,7 +2,6 @@
 //! their own. Dropping it is like `kill -9`: all its tasks, including Raft's, end at once.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,9 +17,10 @@ use slimfaas_proxy::deliver::Delivery;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_store::bodies::{Bodies, BodiesOptions};
+use slimfaas_store::budget::StoreBudget;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::test_util::disk::SimulatedDisk;
-use slimfaas_store::{DiskWriter, Effect, Effects, Store, StoreOptions, StoreWorker};
+use slimfaas_store::{DiskWriter, Effect, Effects, Storage, Store, StoreOptions, StoreWorker};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::jobs::JobRunner;
 use slimfaas_table::cluster::seen_runs::SeenRuns;
@@ -29,7 +29,7 @@ use slimfaas_table::wake::Wake;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::disk::Crash;
+use crate::disk::{Crash, DiskConditions};
 use crate::function::{self, Functions};
 use crate::jobs::{Runner, Runs};
 use crate::journal::{Event, Journal};
@@ -39,8 +39,12 @@ use crate::rng::SharedRng;
 /// Time during which an empty list of peers may still be incomplete, as in production.
 const BOOTSTRAP_AFTER: Duration = Duration::from_secs(2);
 
-/// Log size in bytes, small enough that nodes need a snapshot after a few seconds of absence.
-const LOG_BYTES: u64 = 64 << 10;
+/// Retained log in bytes. It is so small that the leader waits for a follower that lags by a second or two, and that
+/// such an absence requires a snapshot.
+const LOG_BYTES: u64 = 32 << 10;
+
+/// Target size of a log entry in bytes, which a few requests fill.
+const ENTRY_BYTES: usize = 8 << 10;
 
 pub struct Node {
     pub name: Arc<str>,
@@ -72,8 +76,7 @@ pub struct Parts {
     pub journal: Journal,
     pub functions: Functions,
     pub runs: Runs,
-    /// Duration of the next syncs in milliseconds; can be changed while the process runs.
-    pub disk_latency_ms: Arc<AtomicU64>,
+    pub disk_conditions: watch::Receiver<DiskConditions>,
     pub now_ms: u64,
     pub skew_ms: i64,
     /// A planted bug: the worker gets some deliveries twice.
@@ -87,8 +90,8 @@ struct Triggers {
 }
 
 impl Node {
-    /// Starts the process; fails if the store cannot be opened.
-    pub fn start(parts: Parts) -> Result<Self, String> {
+    /// Starts the process, which opens its store in the next step.
+    pub fn start(parts: Parts) -> Self {
         let Parts {
             name,
             at,
@@ -99,7 +102,7 @@ impl Node {
             journal,
             functions,
             runs,
-            disk_latency_ms,
+            disk_conditions,
             now_ms,
             skew_ms,
             repeats_effects,
@@ -108,27 +111,29 @@ impl Node {
         let (peers, desired) = (watch::Sender::new(peers.into()), watch::Sender::new(desired));
         let (outbox, calls) = (Outbox::default(), Arc::<Mutex<Calls>>::default());
         let port = Port { at, outbox: Arc::clone(&outbox), calls: Arc::clone(&calls) };
+        let began = (runtime.block_on(async { clock::now() }), now_ms);
         let latency = move || {
-            let most = disk_latency_ms.load(Ordering::Relaxed);
-            Duration::from_millis(rng.within(most / 2..=most))
+            let elapsed_ms = u64::try_from((clock::now() - began.0).as_millis()).expect("a simulation is short");
+            disk_conditions.borrow().sync_time(now_ms + elapsed_ms, &rng)
         };
         let options = StoreOptions {
-            name: Arc::clone(&name),
-            dir: std::path::PathBuf::new(),
-            backend: Some(disk.backend()),
             writer: DiskWriter::Task(Arc::new(latency)),
             transport: Arc::new(port),
             peers: peers.subscribe(),
             desired: desired.subscribe(),
             bootstrap_after: BOOTSTRAP_AFTER,
-            log_bytes: LOG_BYTES,
+            budget: StoreBudget {
+                log: LOG_BYTES,
+                log_max: 2 * LOG_BYTES,
+                entry: ENTRY_BYTES,
+                ..StoreBudget::largest()
+            },
+            ..StoreOptions::alone(&name, Storage::Backend(disk.backend()))
         };
-        let began = (runtime.block_on(async { clock::now() }), now_ms);
-        let opened = runtime.block_on(async {
+        let (store, running, effects) = runtime.block_on(async {
             show_wall_clock(began, skew_ms);
-            Store::open(options).await
+            Store::new(options).expect("a simulated disk has no directory to lock")
         });
-        let (store, running, effects) = opened.map_err(|error| error.to_string())?;
         let table = Table::new("demo");
         let (store_of, table_of) = (store.clone(), Arc::clone(&table));
         let shown = watch::Sender::new(None);
@@ -136,7 +141,7 @@ impl Node {
         let process = Process { store: store_of, table: table_of, runner, name: Arc::clone(&name), repeats_effects };
         let triggers = process.spawn(&runtime, running, effects, &journal, functions);
         let triggers = Some(triggers);
-        Ok(Self {
+        Self {
             name,
             at,
             store,
@@ -151,7 +156,7 @@ impl Node {
             journal,
             began,
             triggers,
-        })
+        }
     }
 
     /// Lets the process run until `now_ms`. Its wall clock is `skew_ms` off.
@@ -290,28 +295,23 @@ impl Process {
         let limits =
             JobLimits { request_bytes: 1000, waiting_per_job: 20, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
-        let handle =
-            Jobs { store: self.store.clone(), definitions, runner, limits, stats: Arc::default(), tracer: None };
+        let (store, spec_bytes) = (self.store.clone(), u64::MAX);
+        let handle = Jobs { store, definitions, runner, limits, spec_bytes, stats: Arc::default(), tracer: None };
         let (table, cluster) = (Arc::clone(&self.table), Arc::<Runner>::clone(&self.runner));
         jobs::worker::JobsWorker::new(handle, table, cluster, Arc::new(NeverSleeps))
     }
 
-    /// No simulated body is large enough for a file, so the directory is removed at once.
+    /// No simulated body is large enough for a file, so the directory is never created.
     fn bodies(&self) -> Bodies {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let name = format!("slimfaas-sim-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let dir = std::env::temp_dir().join(name);
         let options = BodiesOptions {
             name: Arc::clone(&self.name),
-            dir: dir.clone(),
-            reserve: 0,
+            dir: "unused".into(),
+            quota: 0,
             store: self.store.clone(),
             client: None,
             peers: watch::Sender::new(Arc::from([])).subscribe(),
         };
-        let bodies = Bodies::open(options).expect("a directory can be made for temporary files").0;
-        std::fs::remove_dir(dir).expect("it is empty");
-        bodies
+        Bodies::new(options).0
     }
 
     /// Records the effects on their way to the worker.

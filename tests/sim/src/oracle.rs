@@ -99,7 +99,7 @@ impl Oracle {
                     return Err(format!("{request_id} was delivered with another body"));
                 }
             }
-            Event::Answered { request_id, delivered: Delivered::Status(200), .. } => {
+            Event::Answered { request_id, delivered: Delivered::Response(response), .. } if response.status == 200 => {
                 self.history(*request_id, |history| history.has_succeeded = true);
             }
             Event::Assigned { .. }
@@ -172,6 +172,6 @@ fn name_of(reply: &Result<Reply, StoreError>) -> &'static str {
         Err(StoreError::Unknown) => "unknown",
         Err(StoreError::Stopped) => "stopped",
         Err(StoreError::TooLarge) => "too large",
-        Err(StoreError::Unopened(_) | StoreError::Corrupt(_)) => "unopened",
+        Err(StoreError::Unavailable(kind)) => kind.as_str(),
     }
 }

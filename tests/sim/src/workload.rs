@@ -151,7 +151,8 @@ impl Workload {
         self.about(NO_REQUEST, OperationKind::Retried, command)
     }
 
-    fn enqueue(&mut self) -> Operation {
+    /// Returns the operation that stores a new request.
+    pub fn enqueue(&mut self) -> Operation {
         self.count += 1;
         let number = self.count;
         let entropy = self.rng.sample(|rng| rng.r#gen());

@@ -5,15 +5,16 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_store::Entropy;
 use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::test_util::disk::SimulatedDisk;
+use tokio::sync::watch;
 
-use crate::disk::Crash;
+use crate::disk::{Crash, DiskConditions};
 use crate::function::Functions;
 use crate::invariants::{Violation, Watch};
 use crate::jobs::Runs;
@@ -26,9 +27,6 @@ use crate::rng::SharedRng;
 use crate::trace::Trace;
 use crate::workload::{self, FUNCTIONS, Operation, OperationKind, Workload};
 
-/// Maximum sync latency of a healthy disk, in milliseconds.
-const DISK_LATENCY_MS: u64 = 2;
-
 /// Termination grace period in milliseconds, after which a process is killed, as by the kubelet.
 const GRACE_MS: u64 = 15_000;
 
@@ -37,9 +35,9 @@ const GRACE_MS: u64 = 15_000;
 pub struct GatewayPod {
     pub node: Option<Node>,
     pub disk: SimulatedDisk,
-    /// The disk as it was when the current process started.
+    /// The disk as it was when the current process started, for [`Planted::OldDisks`].
     former_disk: SimulatedDisk,
-    pub disk_latency_ms: Arc<AtomicU64>,
+    disk_conditions: watch::Sender<DiskConditions>,
     /// End of the process's pause, in simulated milliseconds.
     pub paused_until: Option<u64>,
     /// Offset of the pod's wall clock, in milliseconds.
@@ -52,6 +50,11 @@ impl GatewayPod {
     fn new(planted: Option<Planted>) -> Self {
         let lies = planted == Some(Planted::LyingDisks);
         Self { disk: if lies { SimulatedDisk::ignoring_syncs() } else { SimulatedDisk::default() }, ..Self::default() }
+    }
+
+    fn change_disk(&self, change: impl FnOnce(&mut DiskConditions)) {
+        self.disk_conditions.send_modify(change);
+        self.disk.set_full(self.disk_conditions.borrow().is_full);
     }
 }
 
@@ -93,8 +96,6 @@ pub struct World {
     replicas: BTreeMap<&'static str, (u64, u32)>,
     next_port: u16,
     pub planted: Option<Planted>,
-    /// A store failed to open.
-    unopened: Option<Violation>,
 }
 
 pub fn name_of(ordinal: usize) -> Arc<str> {
@@ -129,7 +130,6 @@ impl World {
             replicas: FUNCTIONS.into_iter().map(|name| (name, (1, 3))).collect(),
             next_port: 1,
             planted,
-            unopened: None,
             rng,
         }
     }
@@ -159,7 +159,6 @@ impl World {
         self.run_nodes();
         self.settle_events()?;
         self.come_back_from_stop();
-        self.unopened.take().map_or(Ok(()), Err)?;
         for pod in self.pods.values() {
             let Some(node) = &pod.node else { continue };
             self.watch.node(node, &self.oracle)?;
@@ -235,10 +234,12 @@ impl World {
         if pod.node.is_some() || self.stopping_all.is_some() {
             return;
         }
-        pod.former_disk = pod.disk.copy();
+        if planted == Some(Planted::OldDisks) {
+            pod.former_disk = pod.disk.copy();
+        }
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        pod.disk_latency_ms.store(DISK_LATENCY_MS, Ordering::Relaxed);
+        pod.disk.set_full(pod.disk_conditions.borrow().is_full);
         (pod.paused_until, pod.ends_by) = (None, None);
         self.listed.insert(Arc::clone(name), Peer { name: Arc::clone(name), address: at, ready: true });
         let parts = Parts {
@@ -251,20 +252,12 @@ impl World {
             journal: self.journal.clone(),
             functions: self.functions.clone(),
             runs: self.runs.clone(),
-            disk_latency_ms: Arc::clone(&pod.disk_latency_ms),
+            disk_conditions: pod.disk_conditions.subscribe(),
             now_ms: self.now_ms,
             skew_ms: pod.skew_ms,
             repeats_effects: planted == Some(Planted::RepeatedEffects),
         };
-        self.watch.forget(name);
-        let node = match Node::start(parts) {
-            Ok(node) => node,
-            Err(error) => {
-                let problem = format!("{name} does not start: {error}");
-                self.unopened.get_or_insert(Violation { invariant: "store", problem });
-                return;
-            }
-        };
+        let node = Node::start(parts);
         for (function, (replicas, per_pod)) in &self.replicas {
             node.table.put(workload::report(function, *replicas, *per_pod));
         }
@@ -289,6 +282,14 @@ impl World {
         for operation in self.oracle.crashed(name) {
             self.ask_again(operation);
         }
+    }
+
+    /// Changes the faults of a pod's disk.
+    pub fn change_disk(&mut self, name: &str, change: impl FnOnce(&mut DiskConditions)) {
+        let Some(pod) = self.pods.get(name) else { return };
+        pod.change_disk(change);
+        let conditions = pod.disk_conditions.borrow().clone();
+        self.fault(format!("{name} has {conditions:?}"));
     }
 
     /// Stops a process gracefully.
@@ -398,7 +399,8 @@ impl World {
 
     // Callers.
 
-    fn ask(&mut self, operation: Operation) {
+    /// Proposes an operation at any running node.
+    pub fn ask(&mut self, operation: Operation) {
         let running = self.running();
         let Some(name) = self.rng.one_of(&running).cloned() else { return };
         let number = self.operations;
@@ -453,8 +455,8 @@ impl World {
     pub fn heal(&mut self) {
         self.network.heal();
         self.network.conditions = crate::network::NetworkConditions::HEALTHY;
-        for pod in self.pods.values_mut() {
-            pod.disk_latency_ms.store(DISK_LATENCY_MS, Ordering::Relaxed);
+        for pod in self.pods.values() {
+            pod.change_disk(|disk| *disk = DiskConditions::default());
         }
         self.fault("network and disk faults end".to_owned());
     }
@@ -474,7 +476,7 @@ impl World {
         }
     }
 
-    /// Returns whether nothing is in progress or waiting any more.
+    /// Returns whether nothing is in progress or waiting any more, in a healthy cluster.
     pub fn is_quiet(&self) -> bool {
         let nodes = || self.pods.values().filter_map(|pod| pod.node.as_ref());
         let applied: std::collections::BTreeSet<_> = nodes().map(|node| *node.store.applied().borrow()).collect();
@@ -484,7 +486,7 @@ impl World {
             node.store.jobs().is_ok_and(|jobs| jobs.runs.values().all(ended))
         };
         let is_idle = self.oracle.pending.is_empty() && self.later.is_empty() && applied.len() <= 1;
-        is_idle && nodes().all(is_drained) && nodes().all(runs_ended)
+        is_idle && self.is_healthy() && nodes().all(is_drained) && nodes().all(runs_ended)
     }
 
     /// Repeats the operation until it succeeds.
@@ -493,14 +495,15 @@ impl World {
         self.ask(operation);
     }
 
-    /// Returns whether all nodes run and vote.
+    /// Returns whether all nodes run and vote, and none reports a problem.
     pub fn is_healthy(&self) -> bool {
         let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
         let votes = |node: &Node| {
             let role = node.store.role().borrow().clone();
             role.votes && role.voters == self.size && role.leader.is_some()
         };
-        nodes.len() == self.size && nodes.into_iter().all(votes)
+        nodes.len() == self.size
+            && nodes.into_iter().all(|node| votes(node) && node.store.problems().borrow().is_empty())
     }
 
     /// Describes what is not completed.
@@ -518,7 +521,8 @@ impl World {
                     format!("{}: {ready} ready, {running} running, {accepted} accepted, {waiting} waiting, {slots} slots, paused {}", queue.id.name, queue.paused)
                 })
                 .collect();
-            text += &format!("\n  {name}: {role:?}, applied {:?}, {queues:?}", *node.store.applied().borrow());
+            let (applied, problems) = (*node.store.applied().borrow(), node.store.status().problems);
+            text += &format!("\n  {name}: {role:?}, {problems:?}, applied {applied:?}, {queues:?}");
         }
         text
     }

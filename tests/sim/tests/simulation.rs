@@ -2,6 +2,7 @@
 
 mod simulation {
     mod clocks;
+    mod disks;
     mod limits;
     mod planted;
     mod scaling;

@@ -27,7 +27,8 @@ const POLL_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
-    dir: PathBuf,
+    /// Directory of the logs and, by default, the stores.
+    pub(super) dir: PathBuf,
     environment: Vec<(String, String)>,
 }
 
@@ -57,6 +58,8 @@ pub(super) struct NodeMetrics {
     pub(super) enqueued: u64,
     pub(super) succeeded: u64,
     pub(super) failed_attempts: u64,
+    /// Kinds of the store's current problems.
+    pub(super) problems: Vec<String>,
 }
 
 /// The listen addresses of a node.
@@ -190,12 +193,13 @@ impl Cluster {
         })
     }
 
-    /// Waits until all nodes are voters and exactly one leads.
+    /// Waits until all nodes are voters without a problem, and exactly one leads.
     pub(super) fn wait_until_healthy(&self) -> Result<()> {
         poll("all nodes in the cluster", READY, || {
             let metrics = self.metrics()?;
             let all_vote = metrics.iter().all(|node| node.votes && node.voters == NODES as u64);
-            Ok((all_vote && metrics.iter().filter(|node| node.leads).count() == 1).then_some(()))
+            let is_sound = metrics.iter().all(|node| node.problems.is_empty());
+            Ok((all_vote && is_sound && metrics.iter().filter(|node| node.leads).count() == 1).then_some(()))
         })
     }
 
@@ -229,6 +233,7 @@ impl Node {
         let text = connection.answer()?.text();
         let metric = |name: &str| metrics::sum(&text, name, &[]);
         ensure!(text.contains("slimfaas_store_leads"), "the store's metrics are missing: {text:.200}");
+        let problems = text.lines().filter_map(|line| line.strip_prefix("slimfaas_store_problem{kind=\""));
         Ok(NodeMetrics {
             leads: metric("slimfaas_store_leads")? == 1,
             term: metric("slimfaas_store_term")?,
@@ -242,6 +247,7 @@ impl Node {
             enqueued: metric("slimfaas_async_enqueued_total")?,
             succeeded: metric("slimfaas_async_succeeded_total")?,
             failed_attempts: metric("slimfaas_async_failed_attempts_total")?,
+            problems: problems.filter_map(|rest| rest.strip_suffix("\"} 1")).map(str::to_owned).collect(),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A bit that flips in a node's write-ahead log while the node is down.
+//! A bit that flips in a node's Raft log while the node is down.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -21,24 +21,15 @@ fn a_flipped_bit_is_detected_logged_and_repaired() -> Result<()> {
     let needle = replicated_body(&scenario, node)?;
     scenario.kill(node)?;
     let dir = scenario.cluster.nodes[node].dir.clone();
-    let file = dir.join("store.log");
+    let file = dir.join("log.redb");
     let offsets = offsets(&file, needle.as_bytes())?;
     ensure!(!offsets.is_empty(), "the node's file does not hold {needle}");
-    let aside = dir.join("store.redb.damaged");
-    let mut found = false;
-    // A reused slot may hold former log entries, which are never read.
-    for offset in &offsets {
-        flip(&file, *offset)?;
-        scenario.restart(node)?;
-        scenario.cluster.wait_until_healthy()?;
-        if aside.exists() {
-            found = true;
-            break;
-        }
-        scenario.kill(node)?;
-        flip(&file, *offset)?;
-    }
-    ensure!(found, "flipped a bit at each of {offsets:?} in turn; no corruption was detected");
+    // All but one of the pages are outdated copies, which are never read.
+    offsets.iter().try_for_each(|offset| flip(&file, *offset))?;
+    scenario.restart(node)?;
+    scenario.cluster.wait_until_healthy()?;
+    let aside = dir.join("log.redb.corrupt");
+    ensure!(aside.exists(), "flipped a bit at each of {offsets:?}; no corruption was detected");
     let output = scenario.cluster.nodes[node].output();
     let named = output.lines().find(|line| line.contains("ERROR") && line.contains("corrupt"));
     let named = named.with_context(|| format!("the log does not name the corruption: {output}"))?;

@@ -6,6 +6,7 @@ use anyhow::Result;
 use slimfaas_tests::process::Signal;
 
 use super::cluster::NODES;
+use super::disk_faults::DiskFault;
 use super::namespaces::Namespaces;
 use super::partitions::{PARTITIONS, Partition};
 use super::scenario::{Scenario, in_namespaces};
@@ -15,16 +16,18 @@ enum CrashFault {
     Kill,
     Stop,
     Partition(Partition),
+    Disk(DiskFault),
     /// Loses the disk of one node at a time, since a committed entry may be on only two disks.
     LoseDisk,
 }
 
 impl CrashFault {
-    fn any(scenario: &mut Scenario, with_disk: bool) -> Self {
-        match scenario.random.below(if with_disk { 4 } else { 3 }) {
+    fn any(scenario: &mut Scenario, may_lose_disk: bool) -> Self {
+        match scenario.random.below(if may_lose_disk { 5 } else { 4 }) {
             0 => Self::Kill,
             1 => Self::Stop,
             2 => Self::Partition(PARTITIONS[scenario.random.below(PARTITIONS.len())]),
+            3 => Self::Disk(DiskFault::ALL[scenario.random.below(DiskFault::ALL.len())]),
             _ => Self::LoseDisk,
         }
     }
@@ -35,6 +38,7 @@ impl CrashFault {
             Self::Kill => scenario.cluster.kill(node),
             Self::Stop => scenario.cluster.signal(node, Signal::STOP),
             Self::Partition(cut) => cut.inject(namespaces, node),
+            Self::Disk(fault) => fault.inject(&scenario.cluster.nodes[node]),
             Self::LoseDisk => {
                 scenario.cluster.kill(node)?;
                 Ok(std::fs::remove_dir_all(&scenario.cluster.nodes[node].dir)?)
@@ -48,6 +52,10 @@ impl CrashFault {
             Self::Stop => {
                 scenario.record_note(node, "SIGCONT");
                 scenario.cluster.signal(node, Signal::CONT)
+            }
+            Self::Disk(_) => {
+                scenario.record_note(node, "disk healed");
+                DiskFault::end(&scenario.cluster.nodes[node])
             }
             Self::Partition(_) => {
                 scenario.record_note(node, "healed");

@@ -32,7 +32,7 @@ pub(super) struct Namespaces {
 /// Returns why namespaces cannot be created, or `None` if they can.
 pub(super) fn unavailable_reason() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
-        return Some("network namespaces and mounts need root".to_owned());
+        return Some("network namespaces need root".to_owned());
     }
     let absent = |binary: &&&str| run(binary, &["-V"]).is_err();
     let missing: Vec<&str> = ["ip", "nft"].iter().filter(absent).copied().collect();

@@ -12,6 +12,7 @@ use slimfaas_tests::require::skip_or_fail;
 
 use super::checker;
 use super::cluster::{Cluster, NodeAddresses, SLOTS, on_loopback, poll};
+use super::disk_faults::DiskFault;
 use super::history::{self, Call, Event, History, Kind};
 use super::load::Load;
 use super::namespaces::{Namespaces, unavailable_reason};
@@ -150,14 +151,15 @@ impl Scenario {
         checker::check(self.name, &file, &self.dir)?;
         for node in &mut self.cluster.nodes {
             // The stores are large and no longer needed.
-            for file in ["store.redb", "store.log"] {
+            for file in ["store.redb", "log.redb"] {
                 let _kept = std::fs::remove_file(node.dir.join(file));
             }
         }
         Ok(summary)
     }
 
-    /// Waits until all queues are empty and all nodes have the same counters. Returns how many requests were stored.
+    /// Waits until all queues are empty, and all nodes have the same counters and no problem. Returns how many requests
+    /// were stored.
     fn drain(&self) -> Result<usize> {
         let begin = Instant::now();
         let mut last = Vec::new();
@@ -167,7 +169,7 @@ impl Scenario {
             let same = |node: &super::cluster::NodeMetrics| {
                 let of =
                     |n: &super::cluster::NodeMetrics| (n.pending, n.dead, n.enqueued, n.succeeded, n.failed_attempts);
-                of(node) == of(first) && node.votes
+                of(node) == of(first) && node.votes && node.problems.is_empty()
             };
             let is_done = first.pending == 0 && metrics.iter().all(same);
             last.clone_from(&metrics);
@@ -208,6 +210,7 @@ pub(super) fn in_namespaces(
         for (number, node) in scenario.cluster.nodes.iter_mut().enumerate() {
             node.prefix = namespaces.prefix(number);
         }
+        DiskFault::prepare(&mut scenario.cluster)?;
         scenario.cluster.start_all()?;
         scenario.load(512);
         inject_faults(&mut scenario, &mut namespaces)?;

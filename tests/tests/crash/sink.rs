@@ -11,6 +11,9 @@ use anyhow::{Context, Result, ensure};
 use super::client::header;
 use super::history::{Call, Event, History, Kind};
 
+/// Path of synchronous calls, which are not part of the history.
+pub(super) const SYNCHRONOUS: &str = "synchronous";
+
 /// The function's server. Its threads end with the test process, or with the nodes' connections.
 pub(super) struct Sink {
     pub(super) address: SocketAddr,
@@ -56,6 +59,10 @@ fn serve(stream: &TcpStream, process: &str, history: &History, work: &AtomicU64)
         }
         let head = String::from_utf8_lossy(&head).into_owned();
         let id = head.split(' ').nth(1).unwrap_or_default().trim_start_matches('/').to_owned();
+        if id == SYNCHRONOUS {
+            finish(&mut reader, &head, 200, work, stream)?;
+            continue;
+        }
         let mut event = Event::new(process, Kind::Invoke, Call::Deliver, &id);
         event.request_id = header(&head, "slimfaas-element-id").map(str::to_owned);
         event.try_number = header(&head, "slimfaas-try-number").and_then(|number| number.parse().ok());

@@ -54,7 +54,7 @@ impl ClusterAccess {
 /// One test's connection to the cluster.
 pub(super) struct Cluster {
     pub(super) access: ClusterAccess,
-    kubectl: PathBuf,
+    pub(super) kubectl: PathBuf,
     proxy_address: SocketAddr,
     _proxy: KubectlProxy,
     _locks: [File; 2],
@@ -168,6 +168,7 @@ fn collection_path(namespace: &str, kind: &str) -> String {
         "event" => "apis/events.k8s.io/v1",
         "horizontalpodautoscaler" => "apis/autoscaling/v2",
         "job" => "apis/batch/v1",
+        "lease" => "apis/coordination.k8s.io/v1",
         "role" => "apis/rbac.authorization.k8s.io/v1",
         _ => "api/v1",
     };

@@ -47,6 +47,14 @@ impl Default for Install<'_> {
 }
 
 impl Fixture {
+    /// Creates the namespace, without a gateway or an address yet. Returns `None` if the test is skipped.
+    pub(super) fn empty(test: &str, access: ClusterAccess) -> Result<Option<Self>> {
+        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
+        let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
+        cluster.kubectl(&["create", "namespace", &namespace])?;
+        Ok(Some(Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) }))
+    }
+
     /// Installs a gateway and waits until its Service works. Returns `None` if the test is skipped.
     pub(super) fn install(test: &str, install: &Install<'_>) -> Result<Option<Self>> {
         let access = match install {
@@ -54,11 +62,7 @@ impl Fixture {
             Install { agents_cgroup: Some(_), .. } => ClusterAccess::Agents,
             _ => ClusterAccess::Shared,
         };
-        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
-        let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
-        cluster.kubectl(&["create", "namespace", &namespace])?;
-        // Created early, so that a failure below deletes the namespace.
-        let mut fixture = Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
+        let Some(mut fixture) = Self::empty(test, access)? else { return Ok(None) };
         if install.agents_cgroup.is_some() {
             let secrets = json!({"salt": SALT, "current": TAG_KEY});
             let name = json!({"name": "slimfaas-identity"});

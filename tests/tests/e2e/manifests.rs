@@ -20,7 +20,7 @@ const VALUES: &[&[&str]] = &[
     &[],
     &["replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%"],
     &["service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate"],
-    &["persistence.enabled=true,persistence.storageClass=fast,peerKey.existingSecret=mine"],
+    &["persistence.storageClass=fast,peerKey.existingSecret=mine"],
     &["agent.enabled=true,monitoring.enabled=true"],
     &["extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json", "namespaces={functions}"],
     &[
@@ -141,6 +141,9 @@ fn the_gateways_pod_is_allowed_where_pods_are_restricted() -> Result<()> {
     pod["kind"] = json!("Pod");
     pod["metadata"]["name"] = json!("slimfaas-0");
     pod["metadata"]["namespace"] = json!("default");
+    // The StatefulSet controller adds this volume.
+    let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data-slimfaas-0"}});
+    pod["spec"]["volumes"].as_array_mut().context("a list of volumes")?.push(claim);
     // A dry run finds no account that another dry run made.
     pod["spec"]["serviceAccountName"] = json!("default");
     namespaces.dry_run("the gateway's pod", &pod.to_string())?;

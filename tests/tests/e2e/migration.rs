@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use slimfaas_tests::manifests::{deploy, objects};
 use slimfaas_tests::{http1, metrics};
 
-use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
+use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::functions::Workload;
 
@@ -17,11 +17,7 @@ const ORDERED: Duration = Duration::from_secs(180);
 
 #[test]
 fn gateways_of_a_dotnet_manifest_form_one_store() -> Result<()> {
-    let Some(cluster) = Cluster::for_test("migration", ClusterAccess::Shared) else { return Ok(()) };
-    let namespace = format!("e2e-migration-{}", std::process::id());
-    cluster.kubectl(&["create", "namespace", &namespace])?;
-    // Created early, so that a failure below deletes the namespace.
-    let mut fixture = Fixture { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) };
+    let Some(mut fixture) = Fixture::empty("migration", ClusterAccess::Shared)? else { return Ok(()) };
     fixture.apply(&role(&fixture.namespace)?)?;
     fixture.apply(include_str!("migration.yaml"))?;
     let ready = wait("three ready gateways", ORDERED, || {

@@ -102,7 +102,7 @@ fn unfinished_uploads_are_evicted_and_deleted() -> Result<()> {
             connection.answer().ok()
         }))
     })?;
-    assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{}", refused.text());
+    assert_eq!((refused.status, refused.header("retry-after")), (429, Some("5")), "{}", refused.text());
     eventually("its file is gone", LIMIT, || Ok((body_files(&dir)? == 2).then_some(())))?;
     drop(attack);
     eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
@@ -152,7 +152,7 @@ fn unfinished_requests_fit_the_memory_and_let_others_through() -> Result<()> {
         // The call shares its address and function with the flood, so it may be rejected at first.
         eventually("a call of the flooded function is queued", LIMIT, || {
             let answer = post(client, &gateway, "/async-function/f/x", 100_000)?;
-            ensure!(answer.status == 202 || client == ATTACKER && answer.status == 503, "{}", answer.text());
+            ensure!(answer.status == 202 || client == ATTACKER && answer.status == 429, "{}", answer.text());
             Ok((answer.status == 202).then_some(()))
         })?;
     }
@@ -275,6 +275,7 @@ fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
         eventually("it has failed", LIMIT, || Ok((failed()? == number).then_some(())))?;
     }
     check(post(OTHER, &gateway, "/async-function/g/x", 700_000), 202);
-    assert_eq!(metric("slimfaas_function_dead_letters")?, 2, "a quarter of a MiB holds two");
-    Ok(())
+    assert_eq!(metric("slimfaas_function_dead_letters")?, 10, "a MiB holds ten");
+    assert_eq!(metric("slimfaas_async_dead_letters_evicted_total")?, 50);
+    gateway.wait_for_log("evicted the oldest dead letters")
 }

@@ -155,6 +155,8 @@ fn probes_are_answered_while_all_connections_are_in_use() -> Result<()> {
     let refused = request(CLIENT, &gateway, "/function/f/x")?;
     assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
     assert!(refused.text().contains("too-many-connections"), "{}", refused.text());
+    let refused = request(CLIENT, &gateway, "/async-function/f/x")?;
+    assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
     drop((silent, busy));
     eventually("room again", TIMEOUT, || Ok((request(CLIENT, &gateway, "/function/f/x")?.status == 200).then_some(())))
 }

@@ -1,15 +1,17 @@
-//! Store files that are corrupt, missing or locked: no data is lost silently, and synchronous calls are still served.
+//! Store files that are corrupt, missing, locked or hang: no data is lost silently, and synchronous calls are served.
 
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway, claim_ports};
 use slimfaas_tests::http1::{self, eventually};
-use slimfaas_tests::process::Scratch;
+use slimfaas_tests::process::{Scratch, run};
+use slimfaas_tests::tools;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -43,13 +45,11 @@ fn wait_for_retries(gateway: &Gateway, count: u64) -> Result<()> {
 
 /// Checks that functions are served and that requests which need the store are rejected.
 fn check_impaired(gateway: &Gateway) -> Result<()> {
+    gateway.wait_for_store_problem("corrupt", 200)?;
     let answer = gateway.get("/function/f/hello")?;
     assert_eq!((answer.status, answer.text()), (200, "served".to_owned()));
     assert_eq!(enqueue(gateway, b"more")?, 503);
-    let ready = gateway.get("/ready")?;
-    assert_eq!(ready.status, 200, "functions get their traffic");
-    assert!(ready.text().contains("the store is corrupt"), "{}", ready.text());
-    assert_eq!(gateway.metric("slimfaas_store_damaged", &[])?, 1);
+    assert_eq!(gateway.get("/ready")?.text(), "READY\nstore impaired (corrupt): see `slimfaas store status`");
     Ok(())
 }
 
@@ -57,7 +57,7 @@ fn check_impaired(gateway: &Gateway) -> Result<()> {
 fn a_missing_store_file_is_reported_and_not_recreated() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
-    for missing in ["store.redb", "store.log"] {
+    for missing in ["store.redb", "log.redb"] {
         let first = gateway(&backend, &dir)?;
         if missing == "store.redb" {
             assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
@@ -68,8 +68,9 @@ fn a_missing_store_file_is_reported_and_not_recreated() -> Result<()> {
         std::fs::rename(&file, &aside)?;
         let without = gateway(&backend, &dir)?;
         check_impaired(&without)?;
-        let log = without.log();
         let expected = format!("{} is missing", file.display());
+        without.wait_for_log(&expected)?;
+        let log = without.log();
         assert_eq!(log.matches(&expected).count(), 1, "{log}");
         drop(without);
         assert!(!file.exists(), "the missing file was recreated");
@@ -78,74 +79,103 @@ fn a_missing_store_file_is_reported_and_not_recreated() -> Result<()> {
     wait_for_retries(&gateway(&backend, &dir)?, 1)
 }
 
-/// Returns the files that the log advises to move away.
-fn to_move(log: &str) -> Result<Vec<PathBuf>> {
-    let advice = log.split_once("to start with an empty store, move away ").context("no advice")?.1;
-    let files = advice.split_once(". Then restart").context("no end of the advice")?.0;
-    Ok(files.split(" and ").map(PathBuf::from).collect())
+/// Queues a request, stops the gateway, and flips a bit in every copy of the request, as redb keeps outdated pages too.
+fn store_and_corrupt(mut gateway: Gateway, dir: &Path) -> Result<()> {
+    gateway.wait_until_ready()?;
+    assert_eq!(enqueue(&gateway, BODY.as_bytes())?, 202);
+    // After a crash, corruption of the last commit looks like an interrupted write.
+    ensure!(gateway.terminate()?.success(), "{}", gateway.log());
+    let log = dir.join("log.redb");
+    let (bytes, file) = (std::fs::read(&log)?, std::fs::OpenOptions::new().write(true).open(&log)?);
+    let copies: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(BODY.as_bytes())).collect();
+    ensure!(!copies.is_empty(), "the body is not in the log");
+    Ok(copies.into_iter().try_for_each(|at| file.write_all_at(&[bytes[at] ^ 1], at as u64))?)
 }
 
 #[test]
-fn the_advice_for_a_corrupt_store_works_to_the_letter() -> Result<()> {
+fn the_advice_for_a_corrupt_store_works_without_a_restart() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
-    let first = gateway(&backend, &dir)?;
-    assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
-    wait_for_retries(&first, 1)?;
-    drop(first);
-    let log = corruption(&dir)?;
-    let corrupt = gateway(&backend, &dir)?;
-    check_impaired(&corrupt)?;
-    let output = corrupt.log();
-    assert!(output.contains(&format!("{} is corrupt", log.display())), "{output}");
-    drop(corrupt);
-    let files = to_move(&output)?;
-    for (number, file) in files.iter().enumerate() {
-        std::fs::rename(file, scratch.path().join(format!("moved-{number}")))?;
+    store_and_corrupt(gateway(&backend, &dir)?, &dir)?;
+    let gateway = gateway(&backend, &dir)?;
+    check_impaired(&gateway)?;
+    gateway.wait_for_log(&format!("{} is corrupt", dir.join("log.redb").display()))?;
+    gateway.wait_for_log("slimfaas store reset --force")?;
+    let mut reset = Command::new(tools::gateway_binary()?);
+    reset.args(["store", "reset", "--directory"]).arg(&dir);
+    assert!(!reset.output()?.status.success());
+    gateway.wait_for_store_problem("corrupt", 200)?;
+    assert!(!gateway.log().contains("store problem resolved"), "{}", gateway.log());
+    reset.arg("--force");
+    let (is_reset, output) = run("reset", &mut reset, LIMIT, scratch.path())?;
+    assert!(is_reset, "{output}");
+    eventually("calls are stored again", LIMIT, || Ok((enqueue(&gateway, b"new")? == 202).then_some(())))?;
+    wait_for_retries(&gateway, 1)?;
+    gateway.wait_for_metric("slimfaas_store_problem", &[], 0)?;
+    for name in ["version", "free_bytes", "queued_bytes", "quota_bytes"] {
+        assert!(gateway.metric(&format!("slimfaas_store_{name}"), &[])? > 0, "{name}");
     }
-    let empty = gateway(&backend, &dir)?;
-    eventually("asynchronous calls are stored again", LIMIT, || Ok((enqueue(&empty, b"new")? == 202).then_some(())))
+    eventually("no impairment", LIMIT, || Ok((gateway.get("/ready")?.text() == "READY").then_some(())))
 }
 
-/// Flips a bit of the queued request.
-fn corruption(dir: &Path) -> Result<PathBuf> {
-    let log = dir.join("store.log");
-    let bytes = std::fs::read(&log)?;
-    let at =
-        bytes.windows(BODY.len()).position(|window| window == BODY.as_bytes()).context("the body is in the log")?;
-    std::fs::OpenOptions::new().write(true).open(&log)?.write_all_at(&[bytes[at] ^ 1], at as u64)?;
-    Ok(log)
+/// Returns a function that starts one of `count` peers. Its number names its directory below `root`.
+fn peers(backend: &Backend, root: &Path, count: u16) -> Result<impl Fn(u16) -> Result<Gateway>> {
+    let (key, port) = (root.join("key"), claim_ports(count)?);
+    std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
+    let nodes: Vec<String> = (0..count).map(|node| format!("node-{node}=127.0.0.1:{}", port + node)).collect();
+    Ok(move |node: u16| {
+        Fixed::at(backend.address)
+            .set("SlimFaas__Store__Directory", root.join(node.to_string()).display())
+            .set("SlimFaas__Hostname", format!("node-{node}"))
+            .set("SlimFaas__Peer__KeyFile", key.display())
+            .set("SlimFaas__Peer__Port", port + node)
+            .set("SlimFaas__Peer__Nodes", nodes.join(","))
+            .start()
+    })
 }
 
 /// A single gateway on Kubernetes has a peer port too, and may get peers at any time.
 #[test]
 fn a_corrupt_store_does_not_stop_a_gateway_that_waits_for_peers() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
-    let (dir, key) = (scratch.path().join("store"), scratch.path().join("key"));
-    std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
-    let port = claim_ports(1)?;
-    let start = || {
-        Fixed::at(backend.address)
-            .set("SlimFaas__Store__Directory", dir.display())
-            .set("SlimFaas__Hostname", "node-0")
-            .set("SlimFaas__Peer__KeyFile", key.display())
-            .set("SlimFaas__Peer__Port", port)
-            .set("SlimFaas__Peer__Nodes", format!("node-0=127.0.0.1:{port}"))
-            .start()
-    };
-    let ready = |gateway: &Gateway| {
-        eventually("ready", LIMIT, || Ok(Some(gateway.get("/ready")?).filter(|answer| answer.status == 200)))
-    };
-    let first = start()?;
-    ready(&first)?;
-    assert_eq!(enqueue(&first, BODY.as_bytes())?, 202);
-    // Corruption in the last write looks like an interrupted write, so two more follow.
-    assert_eq!((enqueue(&first, b"x")?, enqueue(&first, b"x")?), (202, 202));
-    drop(first);
-    corruption(&dir)?;
-    let corrupt = start()?;
-    assert!(ready(&corrupt)?.text().contains("the store is corrupt"));
-    assert_eq!(corrupt.get("/function/f/hello")?.text(), "served");
+    let start = peers(&backend, scratch.path(), 1)?;
+    store_and_corrupt(start(0)?, &scratch.path().join("0"))?;
+    check_impaired(&start(0)?)
+}
+
+#[test]
+fn a_gateway_without_a_store_is_ready_only_while_no_peer_can_store() -> Result<()> {
+    let (backend, scratch) = (failing()?, Scratch::new("store")?);
+    let start = peers(&backend, scratch.path(), 3)?;
+    let all = [start(0)?, start(1)?, start(2)?];
+    all.iter().try_for_each(|gateway| gateway.wait_for_metric("slimfaas_store_voters", &[], 3))?;
+    all.iter().try_for_each(Gateway::wait_until_ready)?;
+    drop(all);
+    // This file marks a store of format 2, which stays closed.
+    std::fs::write(scratch.path().join("2/store.log"), "")?;
+    let impaired = start(2)?;
+    impaired.wait_for_store_problem("other_version", 200)?;
+    let healthy = [start(0)?, start(1)?];
+    impaired.wait_for_store_problem("other_version", 503)?;
+    assert_eq!(impaired.get("/function/f/hello")?.text(), "served");
+    drop(healthy);
+    impaired.wait_for_store_problem("other_version", 200)
+}
+
+#[test]
+fn starts_serves_and_stops_while_its_files_hang() -> Result<()> {
+    let (backend, scratch) = (failing()?, Scratch::new("store")?);
+    let dir = scratch.path().join("store");
+    gateway(&backend, &dir)?.wait_for_metric("slimfaas_store_leads", &[], 1)?;
+    // Opening a FIFO blocks until its other end is opened. The store looks for `store.corrupt` first.
+    let fifos = ["store.corrupt", "history", "history.new"];
+    ensure!(Command::new("mkfifo").args(fifos).current_dir(&dir).status()?.success(), "mkfifo failed");
+    let mut hanging = gateway(&backend, &dir)?;
+    hanging.wait_for_store_problem("opening", 200)?;
+    for path in ["/function/f/hello", "/health", "/status-functions"] {
+        assert_eq!(hanging.get(path)?.status, 200, "{path}");
+    }
+    ensure!(hanging.terminate()?.success(), "{}", hanging.log());
     Ok(())
 }
 
@@ -156,7 +186,7 @@ fn a_second_gateway_with_the_same_store_says_so_once() -> Result<()> {
     let first = gateway(&backend, &dir)?;
     // The gateway listens shortly before it opens its store.
     assert_eq!(enqueue(&first, b"x")?, 202);
-    let expected = "is already open in another process";
+    let expected = "is in use by another process";
     let output = match gateway(&backend, &dir) {
         Err(error) => format!("{error:#}"),
         Ok(second) => eventually("its end", LIMIT, || {
@@ -200,11 +230,14 @@ fn store_files_are_accessible_only_to_their_owner() -> Result<()> {
     let first = gateway(&backend, &dir)?;
     assert_eq!(enqueue(&first, &vec![b'x'; 300_000])?, 202);
     wait_for_retries(&first, 1)?;
-    let check = || -> Result<()> {
+    // Body files are restricted in the background.
+    let check = || {
         let mut found = Vec::new();
-        open_to_others(&dir, &mut found)?;
-        assert!(found.is_empty(), "{found:?}");
-        Ok(())
+        let restricted = eventually("private files", LIMIT, || {
+            found.clear();
+            Ok((open_to_others(&dir, &mut found).is_ok() && found.is_empty()).then_some(()))
+        });
+        restricted.with_context(|| format!("{found:?}"))
     };
     check()?;
     drop(first);

@@ -1,5 +1,6 @@
 //! The requests that functions receive, and the handling of records that the gateway or a function rejects.
 
+use std::io::{Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -117,6 +118,35 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
     })?;
     one_of_each("ordered", "set_aside")?;
     eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
+}
+
+#[test]
+fn an_ordered_record_is_delivered_only_when_its_handler_finishes() -> Result<()> {
+    let (broker, dir) = (Broker::start()?, Scratch::new("store")?);
+    broker.create_topic("ordered", 1)?;
+    let (calls, (times, called_at)) = (AtomicUsize::new(0), std::sync::mpsc::channel());
+    let backend = Backend::raw(move |mut stream, head| {
+        times.send(Instant::now()).expect("the test is running");
+        stream.read_exact(&mut [0]).expect("a body of one byte");
+        let (start, declared, sent) = match calls.fetch_add(1, Ordering::SeqCst) {
+            0 => ("429 Busy\r\nretry-after: 1", 0, 0),
+            1 => ("200 Truncated", 900_000, 800_000),
+            _ if head.starts_with("POST /items/ ") => ("200 OK", 0, 0),
+            _ => ("307 Moved\r\nlocation: /items/", 0, 0),
+        };
+        let head = format!("HTTP/1.1 {start}\r\nconnection: close\r\ncontent-length: {declared}\r\n\r\n");
+        stream.write_all((head + &"x".repeat(sent)).as_bytes()).expect("the response is read");
+    })?;
+    let gateway = gateway(&backend, &dir, &[])?;
+    gateway.wait_until_ready()?;
+    let binding = "Topic=ordered ConsumerGroupId=g FunctionName=shop Deliver=InOrder Path=/items";
+    let _connector = connector(&broker, &gateway, &[binding])?;
+    broker.produce("ordered", [("key".to_owned(), "1".to_owned())])?;
+    let (first, second) = (called_at.recv_timeout(LIMIT)?, called_at.recv_timeout(LIMIT)?);
+    ensure!(second - first >= Duration::from_secs(1), "the retry did not wait for Retry-After");
+    // The third call is redirected. The record then goes to the queue, which follows the redirect.
+    assert_eq!(backend.wait_for_requests(5)?[4].target(), "/items/");
+    gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)
 }
 
 #[test]

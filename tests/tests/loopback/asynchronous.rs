@@ -1,7 +1,6 @@
 //! Asynchronous calls: stored before 202, delivered from zero, retried, kept when they fail, and never lost.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -280,22 +279,6 @@ fn waiting_for_a_slot_costs_no_attempt() -> Result<()> {
     let delivered = &backend.wait_for_requests(2)?[1];
     assert_eq!((delivered.target(), delivered.header("slimfaas-try-number")), ("/stored", Some("1")));
     gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)
-}
-
-#[test]
-fn an_answer_counts_though_its_body_does_not_end() -> Result<()> {
-    let dir = Scratch::new("store")?;
-    let backend = Backend::raw(|mut stream, _| {
-        stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").expect("written");
-        // Until the gateway closes the connection.
-        let _rest = std::io::copy(&mut stream, &mut std::io::sink());
-    })?;
-    let configuration = json!({"DefaultAsync": {"HttpTimeout": 4, "TimeoutRetries": [0]}});
-    let gateway = gateway(&backend, &dir, &configuration)?;
-    accepted_id(&client::post(gateway.address, "/async-function/f/x", b"body")?)?;
-    gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)?;
-    assert_eq!(backend.requests().len(), 1);
-    Ok(())
 }
 
 #[test]

@@ -169,6 +169,7 @@ fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
     assert_eq!(client::post(first.address, "/async-function/f/x", &body)?.status, 202);
     drop(first);
     let full = gateway(function, &dir).set("SlimFaas__Queue__DiskReserveBytes", "1000TiB").start()?;
+    full.wait_for_metric("slimfaas_store_problem", &["disk_full"], 1)?;
     for length in [1, 2 * MIB] {
         let answer = client::request(full.address, &head(length))?;
         assert_eq!((answer.status, answer.header("retry-after")), (507, Some("30")), "{}", answer.text());

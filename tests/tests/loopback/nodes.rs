@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::json;
+use slimfaas_tests::nodes::PeerGroup;
 use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, ok};
 use super::client::{self, eventually};
-use super::gateway::{Fixed, Gateway, claim_ports, loopback};
+use super::gateway::{Fixed, Gateway, loopback};
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// Peer key of these tests; it is not a secret.
-const KEY: &str = "loopback-loopback-loopback-loopback";
 
 const CALL: &str = "/async-function/f/x";
 
@@ -23,27 +21,20 @@ const CALL: &str = "/async-function/f/x";
 pub(super) struct Nodes<'a> {
     function: SocketAddr,
     scratch: &'a Scratch,
-    peers: String,
+    peers: PeerGroup,
 }
 
 impl<'a> Nodes<'a> {
     pub(super) fn new(function: SocketAddr, scratch: &'a Scratch) -> Result<Self> {
-        std::fs::write(scratch.path().join("key"), KEY)?;
-        let first = claim_ports(3)?;
-        let peer = |node: u16| format!("slimfaas-{node}={}", loopback(first + node));
-        Ok(Self { function, scratch, peers: [0, 1, 2].map(peer).join(",") })
+        Ok(Self { function, scratch, peers: PeerGroup::new(scratch)? })
     }
 
     pub(super) fn start(&self, node: u16) -> Result<Gateway> {
-        let peer_port = self.peers.split(',').nth(usize::from(node)).and_then(|peer| peer.rsplit(':').next());
         let retries = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [1, 1, 1]}}).to_string();
-        Fixed::new()
+        self.peers
+            .member(node, Fixed::new())
             .function("f", format!("http://{}", self.function), &json!({"SlimFaas/Configuration": retries}))
-            .set("SlimFaas__Hostname", format!("slimfaas-{node}"))
-            .set("SlimFaas__Peer__Nodes", &self.peers)
-            .set("SlimFaas__Peer__Port", peer_port.context("a peer port")?)
-            .set("SlimFaas__Peer__KeyFile", self.scratch.path().join("key").display())
-            .set("SlimFaas__Store__Directory", self.scratch.path().join(node.to_string()).display())
+            .set("SlimFaas__AdminTokenFile", self.scratch.path().join("token").display())
             .start()
     }
 }

@@ -1,4 +1,4 @@
-//! Stores that earlier versions have written are opened, and everything in them is read.
+//! Stores that earlier versions have written are read completely or refused, and never overwritten.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::backend::{Backend, ok};
+use slimfaas_tests::gateway::Fixed;
+use slimfaas_tests::http1;
 use slimfaas_tests::process::{Scratch, run};
 use slimfaas_tests::require::skip_or_fail;
 
@@ -23,26 +26,54 @@ fn ask(gateway: &Gateway, method: &str, path: &str) -> Result<Value> {
     if answer.body.is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_slice(&answer.body)?) }
 }
 
+/// Unpacks the fixture of a format into `store` in a new directory. Returns `None` if the test is skipped.
+fn unpack(format: u8, test: &str) -> Result<Option<Scratch>> {
+    if let Some(tool) = ["tar", "gzip"].into_iter().find(|tool| Command::new(tool).arg("--help").output().is_err()) {
+        skip_or_fail("loopback", test, format!("{tool} is not installed"));
+        return Ok(None);
+    }
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/store-format-{format}/store.tar.gz"));
+    let (scratch, mut tar) = (Scratch::new("old-store")?, Command::new("tar"));
+    tar.args(["--extract", "--gzip", "--file"]).arg(fixture).arg("--directory").arg(scratch.path());
+    let (unpacked, output) = run("tar", &mut tar, LIMIT, scratch.path())?;
+    assert!(unpacked, "{output}");
+    Ok(Some(scratch))
+}
+
+/// The files of a store of format 2 with queued requests, dead letters and jobs.
+const FILES: [&str; 3] = ["store.redb", "store.log", "bodies/01a28331-3f45-75fc-af5d-8e80454b4239"];
+
+#[test]
+fn refuses_format_2_and_keeps_its_files() -> Result<()> {
+    let Some(scratch) = unpack(2, "refuses_format_2_and_keeps_its_files")? else { return Ok(()) };
+    let backend = Backend::start(|_| ok("served"))?;
+    let dir = scratch.path().join("store");
+    let contents = || FILES.iter().map(|file| std::fs::read(dir.join(file))).collect::<Result<Vec<_>, _>>();
+    let before = contents()?;
+
+    let mut gateway = Fixed::at(backend.address).set("SlimFaas__Store__Directory", dir.display()).start()?;
+    gateway.wait_for_store_problem("other_version", 200)?;
+    gateway.wait_for_log("has a store of format 2")?;
+    gateway.wait_for_log("slimfaas store reset")?;
+    assert_eq!(gateway.get("/function/f/hello")?.text(), "served");
+    assert_eq!(http1::post(gateway.address, "/async-function/f/hello", b"x")?.status, 503);
+    assert!(gateway.terminate()?.success(), "{}", gateway.log());
+    assert!(contents()? == before, "a file was changed");
+    assert!(!dir.join("log.redb").try_exists()?, "a new store was created");
+    Ok(())
+}
+
 /// The script `make.sh` in the fixture's directory documents the store's contents.
 #[test]
-fn reads_everything_that_format_2_holds() -> Result<()> {
-    if let Some(tool) = ["tar", "gzip"].into_iter().find(|tool| Command::new(tool).arg("--help").output().is_err()) {
-        skip_or_fail("loopback", "reads_everything_that_format_2_holds", format!("{tool} is not installed"));
-        return Ok(());
-    }
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/store-format-2");
-    let dir = Scratch::new("old-store")?;
-    let mut unpack = Command::new("tar");
-    unpack.args(["--extract", "--gzip", "--file"]).arg(fixture.join("store.tar.gz"));
-    let (unpacked, output) = run("tar", unpack.arg("--directory").arg(dir.path()), LIMIT, dir.path())?;
-    assert!(unpacked, "{output}");
+fn reads_everything_that_format_3_holds() -> Result<()> {
+    let Some(dir) = unpack(3, "reads_everything_that_format_3_holds")? else { return Ok(()) };
     let token = dir.path().join("token");
     std::fs::write(&token, TOKEN)?;
-    let manifest = std::fs::read_to_string(fixture.join("slimfaas.local.yaml"))?;
+    let manifest = include_str!("../../fixtures/store-format-3/slimfaas.local.yaml");
     let store = dir.path().join("store").display().to_string();
     let environment =
         [("SlimFaas__Store__Directory", store.as_str()), ("SlimFaas__AdminTokenFile", &token.display().to_string())];
-    let gateway = Gateway::local_manifest(&manifest, &environment)?;
+    let gateway = Gateway::local_manifest(manifest, &environment)?;
 
     let paused = ask(&gateway, "GET", "/async-functions/paused/queue")?;
     assert_eq!((&paused["Ready"], &paused["Paused"]), (&json!(3), &json!(true)), "{paused}");

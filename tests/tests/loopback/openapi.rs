@@ -135,7 +135,7 @@ fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()>
         Ok(missing["silent"].as_str().is_some_and(|reason| reason.contains("within")).then_some(missing))
     })?;
     for (name, reason) in
-        [("large", "2 MiB"), ("misnamed", "status 404"), ("page", "not JSON"), ("silent", "within 5 s")]
+        [("large", "2048 KiB"), ("misnamed", "status 404"), ("page", "not JSON"), ("silent", "within 5 s")]
     {
         assert!(missing[name].as_str().is_some_and(|text| text.contains(reason)), "{name}: {missing}");
     }
@@ -169,7 +169,7 @@ fn documents_are_kept_up_to_their_limit() -> Result<()> {
             .map(|(_, reason)| reason.to_string())
             .collect();
         let count = |part: &str| reasons.iter().filter(|reason| reason.contains(part)).count();
-        Ok((count("64 MiB") == FUNCTIONS - 33 && count("?function=") == 33 - 8).then_some(()))
+        Ok((count("their budget") == FUNCTIONS - 33 && count("?function=") == 33 - 8).then_some(()))
     })?;
     Ok(())
 }

@@ -28,6 +28,10 @@ tests:
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="old"}', values: 3x21}
       - {series: 'slimfaas_function_dead_letters{namespace="well", function="corrected"}', values: 3x10 0x10}
 
+      # SlimFaasDeadLettersEvicted: before the first sample; long ago.
+      - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="ill", function="new"}', values: _x10 7x10}
+      - {series: 'slimfaas_async_dead_letters_evicted_total{namespace="well", function="old"}', values: 7x21}
+
       # SlimFaasNoLeader: none leads; one leads alone; one leads, and one of three is down.
       - {series: 'slimfaas_store_leads{namespace="ill", pod="slimfaas-0"}', values: 0x21}
       - {series: 'slimfaas_store_leads{namespace="alone", pod="slimfaas-0"}', values: 1x21}
@@ -38,6 +42,35 @@ tests:
       - {series: 'slimfaas_store_votes{namespace="well", pod="slimfaas-0"}', values: 1x21}
       - {series: 'slimfaas_store_votes{namespace="well", pod="slimfaas-1"}', values: 1x21}
       - {series: 'slimfaas_store_voters{namespace="well", pod="slimfaas-1"}', values: 3x21}
+
+      # Every kind of store problem; one that has ended, a short stall, and a restart.
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="log_conflict"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="diverged"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="disk_stalled"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="failed"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="corrupt"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="other_version"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="awaiting_peers"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="opening"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="no_leader"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="replaced"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="catching_up"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="under_replicated"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", kind="split_brain"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="ill", pod="slimfaas-1", kind="disk_full"}', values: 1x21}
+      - {series: 'slimfaas_store_problem{namespace="well", kind="log_conflict"}', values: 1x10 0x10}
+      - {series: 'slimfaas_store_problem{namespace="well", kind="disk_stalled"}', values: 0x19 1 0}
+      - {series: 'slimfaas_store_problem{namespace="well", kind="opening"}', values: 0x17 1x3}
+
+      # SlimFaasSplitBrain: two leaders that do not know of each other.
+      - {series: 'slimfaas_store_leads{namespace="split", pod="slimfaas-0"}', values: 1x21}
+      - {series: 'slimfaas_store_leads{namespace="split", pod="slimfaas-1"}', values: 1x21}
+
+      # SlimFaasQueueNearlyFull
+      - {series: 'slimfaas_store_queued_bytes{namespace="ill"}', values: 81x21}
+      - {series: 'slimfaas_store_quota_bytes{namespace="ill"}', values: 100x21}
+      - {series: 'slimfaas_store_queued_bytes{namespace="well"}', values: 79x21}
+      - {series: 'slimfaas_store_quota_bytes{namespace="well"}', values: 100x21}
 
       # SlimFaasGatewaySilent: for long, and for a minute.
       - {series: 'slimfaas_peers_silent{namespace="ill", pod="slimfaas-0"}', values: 1x21}
@@ -68,8 +101,25 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasQueueBehind", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasDeadLetters", namespace="ill", function="new"}'}
+          - {value: 1, labels: '{alertname="SlimFaasDeadLettersEvicted", namespace="ill", function="new"}'}
           - {value: 1, labels: '{alertname="SlimFaasNoLeader", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasNoLeader", namespace="alone"}'}
+          - {value: 1, labels: '{alertname="SlimFaasLogConflict", namespace="ill", kind="log_conflict"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreDiverged", namespace="ill", kind="diverged"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreUnavailable", namespace="ill", kind="disk_stalled"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreUnavailable", namespace="ill", kind="failed"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreUnavailable", namespace="ill", kind="corrupt"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreUnavailable", namespace="ill", kind="other_version"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreUnavailable", namespace="ill", kind="awaiting_peers"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreNotJoined", namespace="ill", kind="opening"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreNotJoined", namespace="ill", kind="no_leader"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreNotJoined", namespace="ill", kind="replaced"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreNotJoined", namespace="ill", kind="catching_up"}'}
+          - {value: 1, labels: '{alertname="SlimFaasStoreNotJoined", namespace="ill", kind="under_replicated"}'}
+          - {value: 1, labels: '{alertname="SlimFaasSplitBrain", namespace="ill"}'}
+          - {value: 1, labels: '{alertname="SlimFaasSplitBrain", namespace="split"}'}
+          - {value: 1, labels: '{alertname="SlimFaasDiskFull", namespace="ill", pod="slimfaas-1"}'}
+          - {value: 1, labels: '{alertname="SlimFaasQueueNearlyFull", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasGatewaySilent", namespace="ill"}'}
           - {value: 1, labels: '{alertname="SlimFaasStoreBehind", namespace="ill", node="slimfaas-1"}'}
           - {value: 1, labels: '{alertname="SlimFaasDiskFull", namespace="ill", pod="slimfaas-0"}'}

@@ -20,6 +20,7 @@ const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
 const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
     ("SLIMFAAS_CRASH_SECONDS", "600"),
+    ("SLIMFAAS_FLOOD_SECONDS", "300"),
     ("SLIMFAAS_FREEZE_CYCLES", "2000"),
     ("SLIMFAAS_FREEZE_MINUTES", "60"),
     ("SLIMFAAS_KAFKA_RECORDS", "100000"),

@@ -8,8 +8,20 @@ use xtask::cargo::{cargo, repository};
 use xtask::packages::output;
 
 /// The black-box suites in `tests/tests`. Their scheduling rules are in `.config/nextest.toml`.
-pub(super) const SUITES: &[&str] =
-    &[LOOPBACK, "compat", "protocol", "dashboard", "manifests", "promql", "kafka", "hostile", "crash", KERNEL, E2E];
+pub(super) const SUITES: &[&str] = &[
+    LOOPBACK,
+    "compat",
+    "protocol",
+    "fastapi",
+    "dashboard",
+    "manifests",
+    "promql",
+    "kafka",
+    "hostile",
+    "crash",
+    KERNEL,
+    E2E,
+];
 /// The suite that needs nothing but the gateway.
 pub(super) const LOOPBACK: &str = "loopback";
 /// The suite that loads eBPF programs.

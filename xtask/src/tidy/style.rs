@@ -10,6 +10,7 @@ const LINES_MAX: usize = 800;
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("slimfaas-gateway/crates/agent/src/bpf.rs", "two calls of bpf(2) that no crate offers for all our programs"),
     ("slimfaas-gateway/crates/runtime/src/net/socket_options.rs", "two socket options that no crate offers"),
+    ("slimfaas-gateway/crates/runtime/src/resources/allocator.rs", "mallopt(3) has no safe wrapper"),
     ("slimfaas-ebpf/src/programs", "eBPF programs call the kernel's helpers"),
 ];
 

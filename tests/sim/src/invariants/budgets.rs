@@ -29,7 +29,7 @@ type NodeFunction = (Arc<str>, Arc<str>);
 impl Budgets {
     pub(super) fn check(&mut self, seen: &Seen<'_>, logs: &Logs) -> Verdict {
         let Some(applied) = &seen.applied else { return Ok(()) };
-        for queue in &seen.queues {
+        for queue in seen.node.store.queues() {
             let key = (Arc::clone(&seen.node.name), Arc::clone(&queue.id.name));
             let now = Account { busy: queue.running + queue.accepted, slots: queue.slots, index: applied.index };
             let Some((last, before)) = self.accounts.get(&key).copied() else {

@@ -1,4 +1,4 @@
-//! A leadership belongs to one process: a restarted node does not continue the term that it led, because its log may
+//! A node that was restarted, or has reopened its store, does not continue the term that it led, because its log may
 //! lack entries that it had sent (see `raft/log.rs` in the store).
 //!
 //! A term may have several leaders: openraft orders leaderships by term and node, and within a term a node with a
@@ -9,20 +9,25 @@ use std::net::SocketAddr;
 
 use super::{Seen, Verdict, violated};
 
-/// The leading process by term and node, identified by its address, which changes with each restart.
+/// The leading process by term and node, identified by its address, which changes with each restart. `None` once
+/// the process has closed its store.
 #[derive(Default)]
-pub(super) struct Leaders(BTreeMap<(u64, u64), SocketAddr>);
+pub(super) struct Leaders(BTreeMap<(u64, u64), Option<SocketAddr>>);
 
 impl Leaders {
     pub(super) fn check(&mut self, seen: &Seen<'_>) -> Verdict {
+        let at = Some(seen.node.at);
+        // A closed store has no term.
+        if seen.role.term == 0 {
+            self.0.values_mut().filter(|process| **process == at).for_each(|process| *process = None);
+        }
         if !seen.role.leads {
             return Ok(());
         }
         let (term, node) = (seen.role.term, seen.node.store.me().node);
-        let process = *self.0.entry((term, node)).or_insert(seen.node.at);
-        if process == seen.node.at {
+        if *self.0.entry((term, node)).or_insert(at) == at {
             return Ok(());
         }
-        violated("leaders", format!("{} goes on leading in term {term} after its process ended", seen.node.name))
+        violated("leaders", format!("{} goes on leading in term {term} after its store was closed", seen.node.name))
     }
 }

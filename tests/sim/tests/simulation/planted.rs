@@ -23,18 +23,18 @@ fn check(planted: Planted, kinds: &[Fault], expected: &[&str]) {
 
 #[test]
 fn disks_that_acknowledge_syncs_without_keeping_anything_are_found() {
-    check(Planted::LyingDisks, &[Fault::Kill], &["lost", "leaders", "logs", "progress", "completed", "store"]);
+    check(Planted::LyingDisks, &[Fault::Kill], &["lost", "leaders", "logs", "progress", "completed", "problems"]);
 }
 
 #[test]
 fn disks_that_go_back_in_time_are_found() {
-    check(Planted::OldDisks, &[Fault::Kill, Fault::KillLeader], &["lost", "leaders", "logs", "completed", "store"]);
+    check(Planted::OldDisks, &[Fault::Kill, Fault::KillLeader], &["lost", "leaders", "logs", "completed", "problems"]);
 }
 
 #[test]
 fn a_network_that_invents_answers_is_found() {
     let kinds = [Fault::FlakyNetwork, Fault::KillLeader];
-    check(Planted::InventedAnswers, &kinds, &["lost", "logs", "completed", "progress", "store"]);
+    check(Planted::InventedAnswers, &kinds, &["lost", "logs", "completed", "progress", "problems"]);
 }
 
 #[test]
@@ -49,5 +49,5 @@ fn runs_that_are_started_twice_are_found() {
 
 #[test]
 fn voters_that_shrink_with_an_orderly_stop_are_found() {
-    check(Planted::LeavingStops, &[Fault::StopAll], &["lost", "progress"]);
+    check(Planted::LeavingStops, &[Fault::StopAll], &["lost", "progress", "problems"]);
 }

@@ -95,7 +95,8 @@ fn retries_configured_statuses() -> Result<()> {
     for (statuses, outcome, status, attempts) in [
         (&[200][..], "delivered", 200, 1),
         (&[202], "delivered", 202, 1),
-        (&[302], "delivered", 302, 1),
+        (&[303], "delivered", 303, 1),
+        (&[302], "refused", 302, 1),
         (&[404], "refused", 404, 1),
         (&[500, 200], "delivered", 200, 2),
         (&[500, 503, 204], "delivered", 204, 3),

@@ -1,0 +1,81 @@
+//! Executes the runbooks of `docs/operations.md` as they are written.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use slimfaas_tests::process::{self, Scratch};
+
+use super::cluster::{TIMEOUT, wait};
+use super::fixture::repository;
+use super::release::HelmRelease;
+
+/// Runs the first shell block of a section in `dir`, with the release's namespace as the current one.
+fn execute(release: &HelmRelease, heading: &str, dir: &Scratch) -> Result<()> {
+    let page = std::fs::read_to_string(repository().join("docs/operations.md"))?;
+    let section = page.split("\n##").find_map(|section| {
+        let (title, text) = section.split_once('\n')?;
+        (title.trim_start_matches(['#', ' ']) == heading).then_some(text)
+    });
+    let block = section.and_then(|text| text.split_once("```sh\n")?.1.split_once("```"));
+    let (commands, _) = block.with_context(|| format!("no commands under the heading {heading:?}"))?;
+    let script = format!(r#"kubectl() {{ command "$KUBECTL" --namespace "$NAMESPACE" "$@"; }}; {commands}"#);
+    let mut shell = Command::new("sh");
+    shell.args(["-exc", &script]).current_dir(dir.path());
+    shell.env("KUBECTL", &release.fixture.cluster.kubectl).env("NAMESPACE", &release.fixture.namespace);
+    let (succeeded, output) = process::run("runbook", &mut shell, 2 * TIMEOUT, dir.path())?;
+    ensure!(succeeded, "{heading}: {output}");
+    Ok(())
+}
+
+fn wait_for_new_record(release: &HelmRelease, former: &str) -> Result<()> {
+    wait("a new cluster id is recorded", TIMEOUT, || Ok((release.recorded("cluster-id")? != former).then_some(())))
+}
+
+#[test]
+fn a_backup_under_load_is_restored_after_the_loss_of_all_volumes() -> Result<()> {
+    HelmRelease::test("restore", 3, &[], |release| {
+        let (dir, cluster) = (Scratch::new("runbook")?, release.recorded("cluster-id")?);
+        let mut calls = release.enqueue(50)?;
+        std::thread::scope(|scope| {
+            let backup = scope.spawn(|| execute(release, "Take a backup", &dir));
+            // Bounded, so that a slow backup does not fill the queue.
+            for _ in (0..100).take_while(|_| !backup.is_finished()) {
+                release.enqueue(10)?;
+            }
+            backup.join().expect("the backup does not panic")
+        })?;
+
+        release.destroy(&[0, 1, 2])?;
+        release.upgrade(&[])?;
+        release.wait_log("slimfaas-0", "the former store is lost")?;
+        wait_for_new_record(release, &cluster)?;
+        release.wait_ready()?;
+        let empty = release.recorded("cluster-id")?;
+
+        execute(release, "Restore a backup", &dir)?;
+        wait_for_new_record(release, &empty)?;
+        calls.extend(release.enqueue(10)?);
+        release.allow_deliveries()?;
+        release.wait_delivered(&calls)
+    })
+}
+
+#[test]
+fn the_survivor_is_recovered_after_the_loss_of_two_volumes() -> Result<()> {
+    HelmRelease::test("recover", 3, &[], |release| {
+        let (dir, cluster) = (Scratch::new("runbook")?, release.recorded("cluster-id")?);
+        let mut calls = release.enqueue(50)?;
+        execute(release, "Status", &dir)?;
+        release.destroy(&[1, 2])?;
+        release.upgrade(&[])?;
+        release.wait_log("slimfaas-0", "quorum lost")?;
+
+        execute(release, "Quorum loss", &dir)?;
+        wait_for_new_record(release, &cluster)?;
+        execute(release, "Reset a member", &dir)?;
+        execute(release, "Upgrade and rollback", &dir)?;
+        calls.extend(release.enqueue(10)?);
+        release.allow_deliveries()?;
+        release.wait_delivered(&calls)
+    })
+}

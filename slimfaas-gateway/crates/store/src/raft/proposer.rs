@@ -44,6 +44,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// joins the next entry. With two, entries were half as large, which cost more than the idle time between them.
 const ENTRIES_IN_FLIGHT: usize = 1;
 
+/// Maximum wait for more batches once at least [`COMMIT_SIBLINGS`] are concurrent, like PostgreSQL's `commit_delay`.
+/// Without it, the callers that an entry has answered just miss the next one, and each sync stores half as much.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+const COMMIT_SIBLINGS: usize = 3;
+
 /// Maximum delay of an entry while a follower is about to fall behind the retained log, and its poll interval.
 const CONGESTION_DELAY_MAX: Duration = Duration::from_millis(500);
 const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -358,17 +363,20 @@ pub(super) async fn run_sequencer(
     mut waiting: mpsc::Receiver<Submission>,
 ) {
     let mut entries: JoinSet<()> = JoinSet::new();
+    let mut answered = 0;
     loop {
         // Before receiving, so that what arrives meanwhile joins the next entry.
         while entries.len() >= ENTRIES_IN_FLIGHT {
             let _ended = entries.join_next().await;
         }
+        let (concurrent, deadline) = (answered + waiting.len(), clock::now() + COMMIT_DELAY);
         let Some(first) = waiting.recv().await else { return };
         let latest = clock::now() + CONGESTION_DELAY_MAX;
         while shared.retention.lock().is_congested(clock::now()) && clock::now() < latest {
             tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
         }
-        let submissions = gather_submissions(first, &mut waiting, shared.budget.entry);
+        let submissions = gather_submissions(first, &mut waiting, shared.budget.entry, concurrent, deadline).await;
+        answered = submissions.len();
         if submissions.is_empty() {
             continue;
         }
@@ -392,7 +400,14 @@ pub(super) async fn run_sequencer(
     }
 }
 
-fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission>, bytes: usize) -> Vec<Submission> {
+/// Takes batches up to about `bytes`. Until `deadline`, it waits for as many as were `concurrent` at the last entry.
+async fn gather_submissions(
+    first: Submission,
+    waiting: &mut mpsc::Receiver<Submission>,
+    bytes: usize,
+    concurrent: usize,
+    deadline: Instant,
+) -> Vec<Submission> {
     let mut size = 0;
     let mut submissions = Vec::new();
     let mut next = Some(first);
@@ -406,6 +421,9 @@ fn gather_submissions(first: Submission, waiting: &mut mpsc::Receiver<Submission
             break;
         }
         next = waiting.try_recv().ok();
+        if next.is_none() && concurrent >= COMMIT_SIBLINGS && submissions.len() < concurrent {
+            next = tokio::time::timeout_at(deadline, waiting.recv()).await.ok().flatten();
+        }
     }
     submissions
 }
@@ -417,5 +435,26 @@ fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
     async move {
         let changed = metrics.wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
         let _changed_or_ended = changed.await.is_ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_entry_is_delayed_only_for_missing_concurrent_batches() {
+        for (arrived, concurrent, bytes, is_delayed) in
+            [(1, 1, 9, false), (1, 2, 9, false), (2, 3, 9, true), (3, 3, 9, false), (2, 3, 2, false)]
+        {
+            let (sender, mut waiting) = mpsc::channel(SUBMISSIONS_MAX);
+            let (senders, _replies): (Vec<_>, Vec<_>) = (0..arrived).map(|_| oneshot::channel()).unzip();
+            for done in senders {
+                sender.try_send(Submission { batch: Bytes::from_static(b"x"), done }).unwrap();
+            }
+            let (first, began) = (waiting.try_recv().unwrap(), clock::now());
+            let gathered = gather_submissions(first, &mut waiting, bytes, concurrent, began + COMMIT_DELAY).await;
+            assert_eq!((gathered.len(), clock::now() > began), (arrived, is_delayed), "{arrived} of {concurrent}");
+        }
     }
 }

@@ -55,9 +55,9 @@ pub fn unix_nanos() -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(pub u64);
 
-/// The first instant that this process converted to a tick.
+/// The instant of tick zero. It may be before the boot, which an `Instant` can represent on Unix.
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
-/// Time from tick zero to [`ORIGIN`].
+/// Time from [`ORIGIN`] to the first instant that this process converts to a tick.
 const FIRST: Duration = Duration::from_hours(30 * 24);
 
 impl Tick {
@@ -66,9 +66,8 @@ impl Tick {
 
     /// Converts an instant without reading the clock.
     pub fn of(instant: Instant) -> Self {
-        let origin = *ORIGIN.get_or_init(|| instant);
-        // Another thread may have read the clock earlier, and convert it later.
-        let since_zero = (instant + FIRST).saturating_duration_since(origin);
+        let origin = *ORIGIN.get_or_init(|| instant.checked_sub(FIRST).unwrap_or(instant));
+        let since_zero = instant.saturating_duration_since(origin);
         Self(u64::try_from(since_zero.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -91,9 +90,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_keep_distances_across_the_origin() {
+    fn ticks_keep_distances_across_the_first_instant() {
         Tick::of(now());
-        let (earlier, distance) = (*ORIGIN.get().unwrap() - Duration::from_micros(1500), Duration::from_secs(2));
+        let (earlier, distance) =
+            (*ORIGIN.get().unwrap() + FIRST - Duration::from_micros(1500), Duration::from_secs(2));
         assert_eq!(Tick::of(earlier).until(Tick::of(earlier + distance)), distance);
     }
 }

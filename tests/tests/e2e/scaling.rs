@@ -21,7 +21,8 @@ fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
     // Three quarters of 100 requests a second take 20 ms: more than one of them at a time.
     let annotations =
         [FUNCTION, ("SlimFaas/Scale", r#"{"ReplicaMax": 4}"#), ("SlimFaas/NumberParallelRequestPerPod", "1")];
-    fixture.apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
+    fixture
+        .apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, "fibonacci", 1)?;
     let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);
@@ -86,7 +87,8 @@ fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
         "Behavior": {"ScaleUp": at_once, "ScaleDown": at_once},
     });
     let annotations = [FUNCTION, ("SlimFaas/Scale", &*scale.to_string())];
-    fixture.apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
+    fixture
+        .apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, "fibonacci", 1)?;
     let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);

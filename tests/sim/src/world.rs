@@ -402,7 +402,12 @@ impl World {
     /// Proposes an operation at any running node.
     pub fn ask(&mut self, operation: Operation) {
         let running = self.running();
-        let Some(name) = self.rng.one_of(&running).cloned() else { return };
+        let Some(name) = self.rng.one_of(&running).cloned() else {
+            if matches!(operation.what, OperationKind::Retried) {
+                self.ask_again(operation);
+            }
+            return;
+        };
         let number = self.operations;
         self.operations += 1;
         self.oracle.proposed(number, Arc::clone(&name), operation.clone());

@@ -14,8 +14,8 @@ use rustix::process::{Pid, kill_process};
 
 use crate::ports::{claim_ports, loopback};
 
-/// Timeout for a server to accept connections.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a server to accept connections. On saturated CPUs, a Kafka broker needs more than a minute.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Poll interval for the start and exit of a process.
 const POLL: Duration = Duration::from_millis(10);
 

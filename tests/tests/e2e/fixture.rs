@@ -18,6 +18,13 @@ pub(super) const SALT: &str = "000102030405060708090a0b0c0d0e0f";
 pub(super) const TAG_KEY: &str = "0f0e0d0c0b0a09080706050403020100";
 /// Label selector of the agents' pods.
 const AGENTS: &str = "app.kubernetes.io/component=agent";
+/// Keeps pods out of the `BestEffort` class, whose CPU weight is so low that a start takes minutes on a busy machine.
+const DEFAULT_CPU_REQUEST: &str = "\
+apiVersion: v1
+kind: LimitRange
+metadata: {name: cpu}
+spec: {limits: [{type: Container, defaultRequest: {cpu: 25m}}]}
+";
 
 /// A namespace with a gateway. Dropping the fixture deletes the namespace.
 pub(super) struct Fixture {
@@ -52,6 +59,7 @@ impl Fixture {
         let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
         let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
         cluster.kubectl(&["create", "namespace", &namespace])?;
+        cluster.apply(&namespace, DEFAULT_CPU_REQUEST)?;
         Ok(Some(Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) }))
     }
 

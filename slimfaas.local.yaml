@@ -16,7 +16,7 @@ cluster:
   entrypointPort: 30020
   nodeHttpPortBase: 30021
   # Cross-origin requests and unknown host names are rejected; otherwise any web page could call your functions.
-  # List exceptions here, such as your frontend's development server.
+  # Pages on the ports of `processes` are allowed. List other exceptions here, such as a development server.
   # allowedOrigins: ["http://localhost:5173"]
   # allowedHosts: [host.docker.internal]
 

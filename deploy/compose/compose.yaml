@@ -1,4 +1,4 @@
-# The gateway in front of a function that docker-compose runs: synchronous calls and events, without scaling, jobs and queued requests.
+# The gateway in front of a function that docker-compose runs: calls, queued requests and events, without scaling and jobs.
 #   docker compose --file deploy/compose/compose.yaml up
 #   curl localhost:5000/function/fibonacci/hello/guillaume
 services:
@@ -14,6 +14,8 @@ services:
         {"Functions": [{"Name": "fibonacci", "NumberParallelRequest": 10}], "Slimfaas": [{"Name": "slimfaas-1"}]}
     ports:
       - "5000:5000"
+    # The default store is in /tmp.
+    volumes: [/tmp]
     read_only: true
     cap_drop: [ALL]
 

@@ -31,6 +31,7 @@ spec:
       annotations:
         SlimFaas/Function: "true"
         SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
+        # Limits asynchronous calls only; `Parallel` of a binding limits the requests of the connector.
         SlimFaas/NumberParallelRequest: "10"
         # Its own event, to see one. Usually another function subscribes.
         SlimFaas/SubscribeEvents: "Private:com.example.paid"

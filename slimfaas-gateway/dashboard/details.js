@@ -106,7 +106,7 @@ function settings(one) {
   return facts([
     ["Replicas", `at least ${one.ReplicasMin}, ${one.ReplicasAtStart} at the start${most ? `, at most ${most}` : ""}`],
     ["Sleeps after", age(one.TimeoutSecondBeforeSetReplicasMin)],
-    ["Concurrency limit", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
+    ["Asynchronous concurrency", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
     ["Depends on", one.DependsOn.join(", ")],
     ["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${one.Schedule.TimeZoneID}`],
     ["Events", one.SubscribeEvents.map((event) => event.Name).join(", ")],

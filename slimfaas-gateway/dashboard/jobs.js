@@ -15,7 +15,8 @@ const STARTED = ["Pending", "Running", "ImagePullBackOff"];
 const REFRESH = 2000;
 
 const route = (job) => encodeURIComponent(job.Name);
-const runSymbol = (run) => symbol(STATES[run?.Status] ?? "Asleep", STATES[run?.Status] ?? "Asleep", run?.Status);
+const runState = (run) => (run?.Reason ? "Attention" : STATES[run?.Status] ?? "Asleep");
+const runSymbol = (run) => symbol(runState(run), runState(run), run?.Status);
 const isStarted = (run) => STARTED.includes(run.Status);
 
 export function render(main, context) {
@@ -97,7 +98,7 @@ function showRun(context, job, id) {
 
 function describe(run) {
   const before = run.PositionInQueue;
-  if (run.Status === "Queued") return before > 0 ? `Queued: ${before} before it.` : "Queued: it is the next one.";
+  if (run.Status === "Queued" && !run.Reason) return before > 0 ? `Queued: ${before} before it.` : "Queued: it is the next one.";
   const lasts = isStarted(run) ? ` for ${duration(Date.now() - fromTicks(run.StartTimestamp))}` : "";
   return `${run.Status}${lasts}${run.Reason ? `: ${run.Reason}` : ""}`;
 }

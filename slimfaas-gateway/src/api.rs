@@ -3,8 +3,11 @@
 //! Start with `router`, which maps each path to a handler in the module of its feature. A new route changes only that
 //! module and `router`. `token` authenticates operators, and `dashboard` guards the dashboard's port.
 
+mod access;
 mod assets;
 pub(crate) mod dashboard;
+pub(crate) mod dead_letters;
+mod debug;
 mod documents;
 mod health;
 mod history;
@@ -27,6 +30,8 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::readiness::Readiness;
+use slimfaas_scaler::scraper::reader::SampleReader;
+use slimfaas_store::bodies::Bodies;
 use slimfaas_store::{Store, StoreAdmin};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
@@ -36,7 +41,9 @@ use slimfaas_table::wake::Wake;
 use slimfaas_telemetry::metrics::Metrics;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 
+use crate::api::dead_letters::DeadLetterRetention;
 use crate::api::stream::StatusStream;
 use crate::api::token::RoleTokens;
 use crate::history::History;
@@ -69,6 +76,12 @@ pub(crate) struct Api {
     /// The OpenAPI documents; `None` if this gateway has no store.
     pub documents: Option<Arc<ApiDocuments>>,
     pub merges: BlockingWork,
+    pub samples: SampleReader,
+    pub queries: BlockingWork,
+    pub retention: DeadLetterRetention,
+    /// The body files of queued requests; `None` if this gateway has no store.
+    pub bodies: Option<Bodies>,
+    pub downloads: BlockingWork,
 }
 
 /// Runs expensive reads on separate threads, a limited number at once, so that they do not delay traffic.
@@ -84,19 +97,21 @@ impl BlockingWork {
         Self { runtime, permits: Arc::new(Semaphore::new(threads)) }
     }
 
+    /// Waits for a free thread and starts `work` on it.
+    async fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
+        self.runtime.spawn_blocking(move || {
+            // Held until the work ends, even if the client has disconnected.
+            let _permit = permit;
+            work()
+        })
+    }
+
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Rejection> {
-        let task = async {
-            let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
-            let work = move || {
-                // Held until the work ends, even if the client has disconnected.
-                let _permit = permit;
-                work()
-            };
-            self.runtime.spawn_blocking(work).await
-        };
+        let task = async { self.start(work).await.await };
         within_timeout(task).await?.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to serve a route of the gateway");
             Err(Rejection::QueueUnavailable)
@@ -139,6 +154,17 @@ fn text(status: StatusCode, content_type: &'static str, body: String) -> Respons
 fn json(value: &impl serde::Serialize) -> Response<Body> {
     let body = serde_json::to_string(value).expect("our own types have string keys and finite numbers");
     text(StatusCode::OK, "application/json; charset=utf-8", body)
+}
+
+fn json_with_status(status: StatusCode, value: &impl serde::Serialize) -> Response<Body> {
+    let mut response = json(value);
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns the first value of a query parameter, without decoding it. An empty value counts as absent.
+fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<&'a str> {
+    query?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).filter(|value| !value.is_empty())
 }
 
 fn no_content() -> Response<Body> {

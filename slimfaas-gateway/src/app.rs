@@ -31,6 +31,7 @@ use slimfaas_proxy::publish::{Events, EventsError};
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net;
+use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_runtime::resources::{ProcessResources, fit_allocator};
 use slimfaas_runtime::workers::Workers;
@@ -45,6 +46,7 @@ use slimfaas_telemetry::traffic::TrafficStats;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use crate::api::dead_letters::DeadLetterRetention;
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork};
@@ -185,12 +187,14 @@ impl App {
             jobs: jobs.clone(),
             documents: asynchronous.as_ref().map(|asynchronous| Arc::clone(&asynchronous.documents)),
             merges: BlockingWork::new(Handle::current(), 1),
+            samples: scraper.reader(),
+            queries: BlockingWork::new(Handle::current(), 1),
+            retention: DeadLetterRetention::of(&config),
+            bodies: asynchronous.as_ref().map(|asynchronous| asynchronous.bodies.clone()),
+            downloads: BlockingWork::new(Handle::current(), READS_MAX),
             logs,
         };
-        let jobs = jobs.map(|jobs| {
-            let (table, cluster) = (Arc::clone(&table), Arc::clone(&source.cluster));
-            jobs::JobsWorker::new(jobs, table, cluster, Arc::clone(&wake))
-        });
+        let jobs = jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::clone(&wake)));
         let gateway = Arc::new(Gateway {
             admission,
             table,
@@ -201,6 +205,7 @@ impl App {
             intake,
             events,
             body_memory,
+            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             pages: Pages::new(&config),
             fast_path: config.fast_path,
             guarded_port: dashboard_address.map(|address| (address.port(), dashboard::guard(&config, &tokens))),

@@ -1,17 +1,21 @@
 //! Enforces concurrency limits across all gateways by transferring permits between them.
 //!
-//! Each gateway owns a share of every limit ([`slimfaas_table::permits`]) and uses it without coordination. It contacts
-//! its peers only while requests wait for a permit. Three rules keep the total within the limit:
+//! Each gateway owns a share of every limit ([`slimfaas_table::permits`]) and uses it without coordination. It borrows
+//! from its peers only while requests wait for a permit. Four rules keep the total within the limit:
 //!
 //! 1. A gateway transfers only permits that it owns, and stops using them before it replies.
-//! 2. The owner reclaims permits once every peer has confirmed that it does not use them. A peer that confirms also
+//! 2. The owner reclaims permits once each borrower has confirmed that it does not use them. A peer that confirms also
 //!    discards transfers that are still in transit.
-//! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2. A gateway rejects requests from a
-//!    peer that disagrees on the set of gateways.
+//! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2, with every peer as a borrower. A
+//!    gateway rejects requests from a peer that disagrees on the set of gateways.
+//! 4. A gateway uses permits under a lease, which it renews while it reaches a majority. The majority excludes a silent
+//!    peer only after [`LOST_AFTER`], long after its lease. A gateway whose lease has expired starts again without
+//!    permits, as in rule 3.
 //!
-//! These rules do not depend on clocks, and a partitioned gateway keeps serving with the permits that it has. If a
-//! reply is lost, its permit is unavailable until the owner reclaims it.
+//! Rules 1 to 3 hold however messages are delayed, reordered or lost, so `mesh` may send them around a failed link.
+//! Only rule 4 needs clocks, and only for a gateway that is paused or cut off from all peers.
 
+mod mesh;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +24,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use slimfaas_model::backoff::Backoff;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_peer::{CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::workers;
 use slimfaas_table::Table;
@@ -36,6 +40,8 @@ use slimfaas_table::view::Function;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
+use self::mesh::Mesh;
+pub use self::mesh::{LOST_AFTER, PermitRpc, PermitTransport};
 use self::wire::{BorrowRequest, PermitsReply, PermitsRequest, ReturnRequest};
 
 /// Timeout of an RPC that waits for in-flight requests to finish. The RPC is then retried.
@@ -61,22 +67,15 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum functions per RPC. Each id may have two names of 253 bytes.
-const FUNCTIONS_MAX: usize = 30;
+const FUNCTIONS_MAX: usize = 25;
 
-/// Maximum functions for which permits are requested concurrently, since Raft shares the peer connections.
-const ACQUISITIONS_MAX: usize = 128;
+/// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs share the peer
+/// connections.
+const ACQUISITIONS_MAX: usize = 64;
 
-/// Time after which an unreachable peer counts as stopped. An unreachable peer that is not ready does so immediately.
-const LOST_AFTER: Duration = Duration::from_secs(60);
-
-/// The transport for permit RPCs, which simulations replace.
-pub trait PermitTransport: Send + Sync + 'static {
-    /// Sends a request to the named gateway and returns its reply.
-    fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a>;
-}
-
-/// The pending reply to a permit RPC.
-pub type PermitRpc<'a> = BoxFuture<'a, Result<Bytes, CallError>>;
+/// Duration of the lease. The rest of [`LOST_AFTER`] is for detecting a partition, and for requests to finish.
+const LEASE: Duration = Duration::from_secs(10);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The production transport, over the peer port.
 pub struct PeerPermitTransport {
@@ -103,9 +102,8 @@ impl PermitTransport for PeerPermitTransport {
 pub struct ConcurrencyLimiter(Arc<PermitBroker>);
 
 struct PermitBroker {
-    own: Arc<str>,
     table: Arc<Table>,
-    peers: Box<dyn PermitTransport>,
+    mesh: Mesh,
     /// Pending borrow requests of this gateway, by request number.
     pending_borrows: Mutex<BTreeMap<u64, PendingBorrow>>,
     next_number: AtomicU64,
@@ -113,17 +111,7 @@ struct PermitBroker {
     unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
     /// Functions that may have permits transferred to or from peers.
     moved: Mutex<BTreeSet<FunctionId>>,
-    /// Peers that did not reply.
-    unreachable: watch::Sender<BTreeMap<Arc<str>, PeerOutage>>,
     acquisitions: Semaphore,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PeerOutage {
-    /// No process listens at the peer's address.
-    Stopped,
-    /// The peer has been unreachable since this instant.
-    Since(Instant),
 }
 
 struct PendingBorrow {
@@ -138,17 +126,14 @@ impl ConcurrencyLimiter {
     /// Creates the limiter and suspends all permits until it runs, because a previous process of this gateway may have
     /// transferred them.
     pub fn new(table: Arc<Table>, own: &Arc<str>, peers: impl PermitTransport) -> Self {
-        table.share_limits(Gateways::new(own, []));
-        table.view().iter().for_each(|function| function.suspend());
+        table.lease_permits(Tick::NEVER);
         let broker = PermitBroker {
-            own: Arc::clone(own),
             table,
-            peers: Box::new(peers),
+            mesh: Mesh::new(own, peers),
             pending_borrows: Mutex::default(),
             next_number: AtomicU64::new(0),
             unanswered: Mutex::default(),
             moved: Mutex::default(),
-            unreachable: watch::Sender::default(),
             acquisitions: Semaphore::new(ACQUISITIONS_MAX),
         };
         Self(Arc::new(broker))
@@ -163,77 +148,70 @@ impl ConcurrencyLimiter {
     pub async fn run(
         self,
         membership: watch::Receiver<Arc<[Peer]>>,
-        listed: watch::Receiver<bool>,
+        mut listed: watch::Receiver<bool>,
         mut drain: drain::Watch,
     ) {
+        let probe = async {
+            workers::wait_or_pending(&mut listed, |listed| *listed).await;
+            self.0.mesh.run(membership).await;
+        };
         tokio::select! {
             biased; // nothing has to be finished at the end
             () = drain.signaled() => {}
-            () = self.follow(membership, listed) => {}
-        }
-    }
-
-    /// Follows the membership and divides the limits among the running gateways.
-    async fn follow(self, mut membership: watch::Receiver<Arc<[Peer]>>, mut listed: watch::Receiver<bool>) {
-        let broker = self.0;
-        if listed.wait_for(|listed| *listed).await.is_err() {
-            return;
-        }
-        let mut unreachable = broker.unreachable.subscribe();
-        loop {
-            let peers = Arc::clone(&membership.borrow_and_update());
-            let outages = unreachable.borrow_and_update().clone();
-            let runs = |peer: &&Peer| match outages.get(&peer.name) {
-                _ if peer.address == NOWHERE => false,
-                None => true,
-                Some(PeerOutage::Stopped) => false,
-                Some(PeerOutage::Since(since)) => peer.ready && clock::now() < *since + LOST_AFTER,
-            };
-            let gateways = Gateways::new(&broker.own, peers.iter().filter(runs).map(|peer| Arc::clone(&peer.name)));
-            if gateways != broker.table.gateways() {
-                broker.table.share_limits(gateways.clone());
-            }
-            tokio::select! {
-                biased; // the rest depends on the membership
-                Ok(()) = membership.changed() => {}
-                Ok(()) = unreachable.changed() => {}
-                () = broker.probe_unreachable(&gateways) => {}
-                () = broker.share(gateways.clone()) => {}
-            }
+            () = probe => {}
+            () = self.0.follow() => {}
         }
     }
 }
 
 impl PermitBroker {
-    /// Probes unreachable peers periodically. Returns when one has been unreachable for [`LOST_AFTER`].
-    async fn probe_unreachable(&self, gateways: &Gateways) {
+    /// Divides the limits among the running gateways, while this one reaches a majority; never returns.
+    async fn follow(self: &Arc<Self>) {
+        let mut decided = self.mesh.gateways();
         loop {
-            tokio::time::sleep(REBALANCE_INTERVAL).await;
-            let unreachable = self.unreachable.borrow().clone();
-            self.check(gateways, unreachable.keys()).await;
-            let is_lost = |(name, outage): (&Arc<str>, &PeerOutage)| {
-                let is_late = matches!(outage, PeerOutage::Since(since) if clock::now() >= *since + LOST_AFTER);
-                is_late && gateways.names().contains(name)
+            let gateways = decided.borrow_and_update().clone();
+            let Some(gateways) = gateways else {
+                workers::changed_or_pending(&mut decided).await;
+                continue;
             };
-            if unreachable.iter().any(is_lost) {
-                return;
+            if !self.table.has_lease() {
+                self.table.share_limits(gateways.clone());
+                self.table.view().iter().for_each(|function| function.suspend());
+                self.table.lease_permits(Tick::of(clock::now() + LEASE));
+            } else if gateways != self.table.gateways() {
+                self.table.share_limits(gateways.clone());
+            }
+            tokio::select! {
+                biased; // sharing depends on the gateways and on the lease
+                () = workers::changed_or_pending(&mut decided) => {}
+                () = self.renew_lease() => {}
+                () = self.share(gateways) => {}
             }
         }
     }
 
-    /// Probes the named peers with an empty request.
-    async fn check(&self, gateways: &Gateways, names: impl Iterator<Item = &Arc<str>>) {
-        let (functions, unanswered) = Default::default();
-        let nothing = ReturnRequest { gateways: list(gateways), functions, unanswered, waits: false };
-        let nothing = &PermitsRequest::Return(nothing);
-        join_all(names.map(|name| self.call(name, nothing, RPC_TIMEOUT))).await;
+    /// Keeps renewing the lease. Returns if it has expired, because the process was paused.
+    async fn renew_lease(&self) {
+        loop {
+            // Read first, so that a pause after the check does not extend the lease.
+            let now = clock::now();
+            if !self.table.has_lease() {
+                return;
+            }
+            self.table.lease_permits(Tick::of(now + LEASE));
+            tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
+        }
     }
 
     /// Shares limits with these gateways; never returns.
     async fn share(self: &Arc<Self>, gateways: Gateways) {
         // All peers must have shrunk their shares first.
-        while self.in_use(&gateways, &[], false).await.is_none() {
-            tokio::time::sleep(BACKOFF_MIN).await;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let peers: Vec<Arc<str>> = gateways.others().cloned().collect();
+        for peer in &peers {
+            while self.in_use(&gateways, peer, Vec::new(), false).await.is_none() {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
         }
         self.table.agree(&gateways);
         let limited = |function: &&Arc<Function>| function.is_limited();
@@ -245,7 +223,6 @@ impl PermitBroker {
         self.table.view().iter().filter(limited).for_each(|function| self.note_if_awaited(function));
         let (mut acquisitions, mut acquiring) = (JoinSet::new(), BTreeSet::new());
         loop {
-            let has_moved = !self.moved.lock().is_empty();
             tokio::select! {
                 biased; // waiting calls first
                 short = self.table.shortages() => {
@@ -260,7 +237,7 @@ impl PermitBroker {
                         self.function(&id).iter().for_each(|function| self.note_if_awaited(function));
                     }
                 }
-                () = tokio::time::sleep(REBALANCE_INTERVAL), if has_moved => self.rebalance(&gateways).await,
+                () = tokio::time::sleep(REBALANCE_INTERVAL) => self.rebalance(&gateways).await,
             }
         }
     }
@@ -320,10 +297,10 @@ impl PermitBroker {
             self.pending_borrows.lock().insert(number, pending);
             let _pending = OnDrop(|| drop(self.pending_borrows.lock().remove(&number)));
             let reply = tokio::select! {
-                reply = self.call(peer, &request, LONG_POLL_TIMEOUT) => reply,
+                reply = self.mesh.call(peer, &request, LONG_POLL_TIMEOUT) => reply,
                 _ = canceled => continue,
             };
-            if let Some(PermitsReply::Transferred { pod }) = reply {
+            if let PermitsReply::Transferred { pod } = reply {
                 // Locked until the permit is counted: a concurrent reclaim either sees it or cancels this request.
                 if let Some(_valid) = self.pending_borrows.lock().get(&number) {
                     self.receive(gateways, peer, id, shortage.per_function, pod.as_deref());
@@ -350,8 +327,11 @@ impl PermitBroker {
     /// Keeps reclaiming a function's transferred permits; never returns.
     async fn reclaim(&self, gateways: &Gateways, id: &FunctionId) {
         loop {
-            let has_transferred = |function: &Arc<Function>| function.has_transferred(&function.live.ledger.lock());
-            let reclaimed = match self.function(id).filter(has_transferred) {
+            // An overcommitted function is about to transfer a permit. Cancelling that would starve the peer.
+            let is_due = |function: &Arc<Function>| {
+                function.has_transferred(&function.live.ledger.lock()) && !function.is_overcommitted()
+            };
+            let reclaimed = match self.function(id).filter(is_due) {
                 Some(function) => self.reclaim_all(gateways, &[function], true).await,
                 None => true,
             };
@@ -359,12 +339,20 @@ impl PermitBroker {
         }
     }
 
-    /// Reclaims the unused permits of these functions. Returns false if a peer did not confirm.
+    /// Reclaims the unused permits of these functions. Returns false if a borrower did not confirm.
     async fn reclaim_all(&self, gateways: &Gateways, functions: &[Arc<Function>], waits: bool) -> bool {
-        let transferred: Vec<u64> = functions.iter().map(|function| function.live.ledger.lock().transferred).collect();
-        let ids: Vec<FunctionId> = functions.iter().map(|function| function.id.clone()).collect();
-        let Some(used) = self.in_use(gateways, &ids, waits).await else { return false };
-        for (id, transferred) in ids.iter().zip(transferred).filter(|(id, _)| !used.contains(id)) {
+        let (mut transferred, mut lent) = (Vec::new(), BTreeMap::<Arc<str>, Vec<FunctionId>>::new());
+        for function in functions {
+            let ledger = function.live.ledger.lock();
+            transferred.push((&function.id, ledger.transferred));
+            for peer in &ledger.borrowers {
+                lent.entry(Arc::clone(peer)).or_default().push(function.id.clone());
+            }
+        }
+        let replies = join_all(lent.iter().map(|(peer, ids)| self.in_use(gateways, peer, ids.clone(), waits))).await;
+        let used: BTreeSet<FunctionId> =
+            replies.into_iter().zip(lent.into_values()).flat_map(|(used, asked)| used.unwrap_or(asked)).collect();
+        for (id, transferred) in transferred.into_iter().filter(|(id, _)| !used.contains(*id)) {
             // Read the function again, since pods may have been added.
             let Some(function) = self.function(id) else { continue };
             let reclaim = || {
@@ -376,54 +364,24 @@ impl PermitBroker {
             self.table.while_shared_by(gateways, reclaim);
             function.notify_permit_waiters();
         }
-        true
+        used.is_empty()
     }
 
-    /// Returns the functions among `ids` for which peers use this gateway's permits, or `None` if a peer did not reply
-    /// or disagrees on the set of gateways.
-    async fn in_use(&self, gateways: &Gateways, ids: &[FunctionId], waits: bool) -> Option<BTreeSet<FunctionId>> {
-        let timeout = if waits { LONG_POLL_TIMEOUT } else { RPC_TIMEOUT };
-        let answers = gateways.others().map(async |peer| {
-            let unanswered = self.unanswered.lock().iter().filter(|(from, _)| from == peer).map(|(_, n)| *n).collect();
-            let request = ReturnRequest { gateways: list(gateways), functions: ids.to_vec(), unanswered, waits };
-            match self.call(peer, &PermitsRequest::Return(request), timeout).await {
-                Some(PermitsReply::Returned { used }) => Some(used),
-                _ => None,
-            }
-        });
-        let used: Option<Vec<_>> = join_all(answers).await.into_iter().collect();
-        used.map(|used| used.into_iter().flatten().collect())
-    }
-
-    /// Sends an RPC and tracks the peer's reachability. Returns `None` without a valid reply.
-    async fn call(&self, peer: &Arc<str>, request: &PermitsRequest, timeout: Duration) -> Option<PermitsReply> {
-        match self.peers.call(peer, request.to_row().into(), timeout).await {
-            Ok(reply) => {
-                self.note_running(peer);
-                PermitsReply::from_row(reply).ok()
-            }
-            // The peer runs an earlier version, which enforces limits locally.
-            Err(CallError::NotDone(NotDone::NoService)) => Some(PermitsReply::Returned { used: Vec::new() }),
-            Err(error) => {
-                tracing::debug!(%peer, %error, "failed to request permits; will retry");
-                let outage = match error {
-                    CallError::NotDone(NotDone::NotRunning) => PeerOutage::Stopped,
-                    CallError::NotDone(NotDone::Unreachable(_) | NotDone::Deadline) => PeerOutage::Since(clock::now()),
-                    _ => return None,
-                };
-                self.unreachable.send_if_modified(|unreachable| {
-                    let known = unreachable.get(peer).copied();
-                    let is_changed = known.is_none() || outage == PeerOutage::Stopped && known != Some(outage);
-                    is_changed.then(|| unreachable.insert(Arc::clone(peer), outage));
-                    is_changed
-                });
-                None
-            }
+    /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did not reply or disagrees
+    /// on the set of gateways.
+    async fn in_use(
+        &self,
+        gateways: &Gateways,
+        peer: &Arc<str>,
+        functions: Vec<FunctionId>,
+        waits: bool,
+    ) -> Option<Vec<FunctionId>> {
+        let unanswered = self.unanswered.lock().iter().filter(|(from, _)| from == peer).map(|(_, n)| *n).collect();
+        let request = PermitsRequest::Return(ReturnRequest { gateways: list(gateways), functions, unanswered, waits });
+        match self.mesh.call(peer, &request, if waits { LONG_POLL_TIMEOUT } else { RPC_TIMEOUT }).await {
+            PermitsReply::Returned { used } => Some(used),
+            _ => None,
         }
-    }
-
-    fn note_running(&self, peer: &str) {
-        self.unreachable.send_if_modified(|unreachable| unreachable.remove(peer).is_some());
     }
 
     /// Returns unused permits to their owners.
@@ -477,11 +435,14 @@ impl PermitBroker {
         let transfer = || {
             let mut ledger = function.live.ledger.lock();
             ledger.transferred += 1;
+            ledger.borrowers.insert(Arc::clone(to));
             // From here on, the permit is in transit.
             drop(unanswered);
             ledger.reclaimed == reclaimed
         };
-        if self.table.while_shared_by(gateways, transfer) != Some(true) {
+        let is_transferred = self.table.while_shared_by(gateways, transfer) == Some(true);
+        self.moved.lock().insert(function.id.clone());
+        if !is_transferred {
             return PermitsReply::Refused;
         }
         let endpoint = function.endpoints.iter().find(|endpoint| Some(endpoint.id) == scope.endpoint);
@@ -533,22 +494,30 @@ impl PermitBroker {
     }
 
     async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
-        let request = PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))?;
-        self.note_running(&from);
+        let decode = |request| PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()));
+        let (from, request) = match decode(request)? {
+            PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
+            request => (from, request),
+        };
+        self.mesh.note_heard(&from);
         let gateways = self.table.gateways();
-        let (PermitsRequest::Borrow(BorrowRequest { gateways: theirs, .. })
-        | PermitsRequest::Return(ReturnRequest { gateways: theirs, .. })) = &request;
-        if *theirs != list(&gateways) {
-            // The peer may have newer information on which gateways are running.
-            let theirs: BTreeSet<Arc<str>> = theirs.split(',').map(Arc::from).collect();
-            let ours: BTreeSet<Arc<str>> = gateways.others().chain([&self.own]).cloned().collect();
-            self.check(&gateways, theirs.symmetric_difference(&ours)).await;
-            return Ok(PermitsReply::Refused);
-        }
-        Ok(match request {
-            PermitsRequest::Borrow(request) => self.transfer(&from, &gateways, request).await,
-            PermitsRequest::Return(request) => self.confirm(&from, request).await,
-        })
+        let agrees = |theirs: &str| self.table.has_lease() && theirs == list(&gateways);
+        let reply = match request {
+            PermitsRequest::Ping => PermitsReply::Pong,
+            PermitsRequest::Relay { to, request } => self.mesh.relay(&from, &to, request, LONG_POLL_TIMEOUT).await,
+            PermitsRequest::Borrow(request) if agrees(&request.gateways) => {
+                self.transfer(&from, &gateways, request).await
+            }
+            PermitsRequest::Return(request) if agrees(&request.gateways) => self.confirm(&from, request).await,
+            PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
+                // The peer may have newer information on which gateways are running.
+                self.mesh.probe_now();
+                PermitsReply::Refused
+            }
+            // Routes have at most one relay.
+            PermitsRequest::Relayed { .. } => PermitsReply::Refused,
+        };
+        Ok(reply)
     }
 }
 

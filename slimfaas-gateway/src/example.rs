@@ -11,10 +11,12 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{FutureExt, try_join_all};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
+use slimfaas_runtime::clock;
 use slimfaas_runtime::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -25,17 +27,31 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Backoff after a failed accept, which mostly means too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Serves HTTP/1.1 and h2c on `port` until `stop`, then finishes running requests. `name` appears in its responses.
-/// `start_delay` simulates a slow start.
+/// The phases of a simulated slow start.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowStart {
+    /// Time before the function listens.
+    pub delay: Duration,
+    /// Time for which it then answers with 500.
+    pub loading: Duration,
+}
+
+/// Serves HTTP/1.1 and h2c on `ports` until `stop`, then finishes running requests. `name` appears in its responses,
+/// with the port if there are several.
 ///
 /// # Errors
-/// Fails if it cannot listen on `port`.
-pub async fn run(port: u16, name: &str, start_delay: Duration, stop: impl Future<Output = ()>) -> io::Result<()> {
-    sleep(start_delay).await;
-    let listener = net::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
-        // Fall back to IPv4.
-        .or_else(|_| net::listen(SocketAddr::from(([0, 0, 0, 0], port))))?;
-    serve(TcpListener::from_std(listener)?, name, stop).await
+/// Fails if it cannot listen on one of the ports.
+pub async fn run(ports: &[u16], name: &str, start: SlowStart, stop: impl Future<Output = ()>) -> io::Result<()> {
+    sleep(start.delay).await;
+    let stop = &stop.shared();
+    let servers = ports.iter().map(|&port| async move {
+        let listener = net::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
+            // Fall back to IPv4.
+            .or_else(|_| net::listen(SocketAddr::from(([0, 0, 0, 0], port))))?;
+        let name = if ports.len() > 1 { format!("{name}:{port}") } else { name.to_owned() };
+        serve(TcpListener::from_std(listener)?, &name, start.loading, stop.clone()).await
+    });
+    try_join_all(servers).await.map(drop)
 }
 
 /// The example job: prints each word on a line, with a pause after it.
@@ -51,8 +67,9 @@ pub async fn work(words: &[String], pause: Duration, mut out: impl io::Write) ->
     Ok(())
 }
 
-async fn serve(listener: TcpListener, name: &str, stop: impl Future<Output = ()>) -> io::Result<()> {
+async fn serve(listener: TcpListener, name: &str, loading: Duration, stop: impl Future<Output = ()>) -> io::Result<()> {
     let name: Arc<str> = name.into();
+    let began = clock::now();
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).pipeline_flush(true);
     server.http2().timer(TokioTimer::new());
@@ -73,7 +90,8 @@ async fn serve(listener: TcpListener, name: &str, stop: impl Future<Output = ()>
                 let name = Arc::clone(&name);
                 let service = service_fn(move |request| {
                     let name = Arc::clone(&name);
-                    async move { Ok::<_, Infallible>(routes::serve(request, &name).await) }
+                    let is_loading = !loading.is_zero() && began.elapsed() < loading;
+                    async move { Ok::<_, Infallible>(routes::serve(request, &name, is_loading).await) }
                 });
                 let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
                 let connection = graceful.watch(connection.into_owned());

@@ -1,8 +1,9 @@
 //! Recent events of each function, and the reason for its current state.
 //!
 //! Every gateway records the table and the decisions of its own scaler, which also runs on followers, so a change of
-//! leader loses nothing. `record` holds the history of one function.
+//! leader loses nothing. `record` holds the history of one function, and `failures` tracks failed starts.
 
+mod failures;
 mod file;
 mod follow;
 mod record;
@@ -67,7 +68,6 @@ impl History {
             now: at,
             spec: &function.spec,
             problems: &function.problems,
-            image: function.image.as_deref(),
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
             decision: seen
@@ -121,7 +121,10 @@ impl History {
         let mut records = self.records.lock();
         records.leads = leads;
         for (function, decision) in decisions {
-            records.change(&function.id, |record| record.observe(function, decision, leads, now));
+            records.change(&function.id, |record| {
+                record.observe(function, decision, leads, now);
+                function.live.set_broken(record.is_broken(now.millis));
+            });
         }
     }
 
@@ -130,7 +133,7 @@ impl History {
         let mut records = self.records.lock();
         match error {
             ScaleError::Unsupported => records.is_fixed = true,
-            error => records.change(id, |record| record.refused(error.to_string())),
+            error => records.change(id, |record| record.refused(error)),
         }
     }
 

@@ -2,12 +2,13 @@
 //!
 //! The log decides which run starts ([`slimfaas_store::state::jobs`]), so that no run starts twice and no schedule
 //! fires twice. The node that leads the store compares the log's state with the cluster (`actions`, pure) and executes
-//! what follows (`worker`, `executor`).
+//! what follows (`worker`, `executor`). `reasons` explains why runs do not start.
 
 pub(crate) mod actions;
 pub mod definitions;
 mod executor;
 pub mod handle;
+pub(crate) mod reasons;
 pub(crate) mod resolve;
 mod trace;
 pub mod worker;

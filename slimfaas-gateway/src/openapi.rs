@@ -21,11 +21,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use slimfaas_config::Config;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::visibility;
+use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_runtime::resources::ProcessBudget;
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::Table;
@@ -42,6 +44,7 @@ pub(crate) struct ApiDocuments {
     table: Arc<Table>,
     store: Store,
     limits: ProcessBudget,
+    connector: Arc<UpstreamConnector>,
     /// Number of refreshes requested so far.
     wanted: watch::Sender<u64>,
     /// Number of refreshes that `collect` has completed.
@@ -106,11 +109,12 @@ impl PartialEq for Selected {
 }
 
 impl ApiDocuments {
-    pub(crate) fn new(table: Arc<Table>, store: Store, limits: ProcessBudget) -> Arc<Self> {
+    pub(crate) fn new(config: &Config, table: Arc<Table>, store: Store, limits: ProcessBudget) -> Arc<Self> {
         Arc::new(Self {
             table,
             store,
             limits,
+            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             wanted: watch::Sender::new(0),
             handled: watch::Sender::new(0),
             failures: Mutex::default(),

@@ -165,7 +165,7 @@ impl Running {
 
 /// Sends `GET path` to the function's n-th endpoint.
 async fn call(function: &Function, n: usize, path: &str) -> String {
-    let (address, path) = (function.endpoints[n].address.to_string(), path.to_owned());
+    let (address, path) = (function.endpoints[n].url.address.to_string(), path.to_owned());
     let asked = tokio::task::spawn_blocking(move || {
         let mut stream = std::net::TcpStream::connect(&address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -204,7 +204,7 @@ async fn scales_from_zero_to_three_and_back() {
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
     for endpoint in three.endpoints.iter() {
-        assert!(std::net::TcpStream::connect(endpoint.address.to_string()).is_err());
+        assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
     }
     // Limited by ReplicasAtStart.
     running.cluster.scale(&to(9)).await.unwrap();
@@ -281,7 +281,7 @@ async fn drains_requests_before_stopping_a_replica() {
     assert_eq!(running.states(), [("fib-0".to_owned(), "Terminating".to_owned())]);
     endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
     running.until(|function| function.pods.is_empty()).await;
-    assert!(std::net::TcpStream::connect(endpoint.address.to_string()).is_err());
+    assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
     running.end().await;
 }
 
@@ -393,7 +393,7 @@ async fn debug_url_is_ready_while_it_is_served() {
     running.until_states(&[("fib-debug", "Starting")]).await;
     let mut ide = Command::new(SLIMFAAS).args(["example-function", "--port", &port.to_string()]).spawn().unwrap();
     let ready = running.until_ready(1).await;
-    assert_eq!(ready.endpoints[0].address, Address::Socket(([127, 0, 0, 1], port).into()));
+    assert_eq!(ready.endpoints[0].url.address, Address::Socket(([127, 0, 0, 1], port).into()));
     ide.kill().unwrap();
     ide.wait().unwrap();
     running.until_states(&[("fib-debug", "Starting")]).await;

@@ -86,7 +86,7 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
 
 /// Returns the resource name if this server lists and watches that resource.
 fn served(kind: &str) -> Option<&'static str> {
-    ["deployments", "statefulsets", "pods"].into_iter().find(|served| *served == kind)
+    ["deployments", "statefulsets", "pods", "services"].into_iter().find(|served| *served == kind)
 }
 
 /// A pod that runs. The last part of a ReplicaSet's name is the hash that its Deployment gives its pods.

@@ -101,7 +101,8 @@ impl<'a> Fixed<'a> {
         command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": self.functions }).to_string());
         let ports: Vec<String> = [address].iter().chain(others).map(|address| address.port().to_string()).collect();
         command.env("SLIMFAAS_PORTS", ports.join(",")).env("SlimFaas__Listen__Address", "127.0.0.1");
-        command.envs(self.environment);
+        // Tests that need a store name its directory.
+        command.env("SlimFaas__Store__Directory", "none").envs(self.environment);
         Gateway::start(&mut command, address, Scratch::new("fixed")?)
     }
 }

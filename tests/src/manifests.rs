@@ -28,10 +28,12 @@ impl Renderer {
         Ok(Self { kubectl: binary(KUBECTL, "kubectl")?, helm: binary(HELM, "helm")? })
     }
 
-    /// Returns a renderer that uses another Helm binary.
-    #[must_use]
-    pub fn with_helm(&self, helm: PathBuf) -> Self {
-        Self { kubectl: self.kubectl.clone(), helm }
+    /// Returns a renderer that uses Helm 3 instead of Helm 4.
+    ///
+    /// # Errors
+    /// Fails if the binary is missing; the message says how to install it.
+    pub fn with_helm_3(&self) -> Result<Self> {
+        Ok(Self { kubectl: self.kubectl.clone(), helm: tools::find("helm3")? })
     }
 
     /// Renders a kustomization as YAML.
@@ -47,9 +49,15 @@ impl Renderer {
     /// # Errors
     /// Fails if the values are rejected or the chart does not render.
     pub fn chart(&self, namespace: &str, values: &[&str]) -> Result<String> {
-        let mut command = Command::new(&self.helm);
-        command.args(["template", "slimfaas"]).arg(chart()).args(["--namespace", namespace]);
-        output(set(&mut command, values))
+        self.helm(&["template", "slimfaas", "--namespace", namespace], values)
+    }
+
+    /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and returns its output.
+    ///
+    /// # Errors
+    /// Fails if Helm does.
+    pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
+        output(set(Command::new(&self.helm).args(arguments).arg(chart()), values))
     }
 
     /// Installs the chart as the release `slimfaas`, or upgrades it, in the cluster of KUBECONFIG; waits for nothing.
@@ -57,9 +65,7 @@ impl Renderer {
     /// # Errors
     /// Fails if Helm or the API server rejects the release.
     pub fn install(&self, namespace: &str, values: &[&str]) -> Result<()> {
-        let mut command = Command::new(&self.helm);
-        command.args(["upgrade", "--install", "slimfaas"]).arg(chart()).args(["--namespace", namespace]);
-        output(set(&mut command, values)).map(drop)
+        self.helm(&["upgrade", "--install", "slimfaas", "--namespace", namespace], values).map(drop)
     }
 }
 

@@ -8,9 +8,11 @@ mod compat {
 
     mod asynchronous;
     mod calls;
+    mod dead_letters;
     mod events;
     mod health;
     mod jobs;
+    mod local;
     mod queues;
     mod status;
     mod unsupported;

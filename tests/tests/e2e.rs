@@ -22,9 +22,11 @@ mod e2e {
     mod cold_starts;
     mod disruptions;
     mod events;
+    mod failed_starts;
     mod flood;
     mod freezing;
     mod identity;
+    mod job_failures;
     mod jobs;
     mod kafka;
     mod keda;
@@ -33,8 +35,11 @@ mod e2e {
     mod migration;
     mod outage;
     mod permissions;
+    mod pod_shapes;
+    mod replicas;
     mod runbooks;
     mod scaling;
+    mod service_urls;
     mod volumes;
     mod walkthrough;
 }

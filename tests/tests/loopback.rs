@@ -11,11 +11,13 @@ mod loopback {
     mod asynchronous;
     mod backup;
     mod dashboard;
+    mod dependencies;
     mod early_responses;
     mod ephemeral;
     mod events;
     mod failures;
     mod forwarding;
+    mod https;
     mod jobs;
     mod large_bodies;
     mod lifecycle;

@@ -41,6 +41,7 @@ const EVERYTHING: &[&str] = &[
     "ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=certificate,ingress.annotations.a=b",
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine",
+    "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
     "agent.enabled=true,agent.existingSecret=mine,agent.image.tag=dev,agent.resources.limits.memory=64Mi",
     "agent.freezing.enabled=true,agent.freezing.quietSeconds=30,agent.freezing.pageOutSeconds=60",
     "kafka.enabled=true,kafka.replicas=2,kafka.image.tag=dev,kafka.resources.limits.memory=64Mi",
@@ -121,10 +122,8 @@ fn every_kustomization_builds() -> Result<()> {
         .iter()
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
-    let overlays =
-        ["agent", "dev", "ephemeral", "freezing", "ha", "ingress", "kafka", "monitoring", "namespaces", "nodeport"];
-    let expected = overlays.map(|name| format!("kustomize/overlays/{name}"));
-    let expected = expected.into_iter().chain(
+    let overlays = "agent dev ephemeral freezing ha ingress kafka monitoring namespaces nodeport openshift";
+    let expected = overlays.split(' ').map(|name| format!("kustomize/overlays/{name}")).chain(
         ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
             .map(str::to_owned),
     );
@@ -154,12 +153,37 @@ fn helm_3_renders_the_same_chart() -> Result<()> {
     let test = "helm_3_renders_the_same_chart";
     let Some(renderer) = renderer(test) else { return Ok(()) };
     let skip = |missing: &anyhow::Error| skip_or_fail("manifests", test, missing);
-    let Ok(helm3) = tools::find("helm3").inspect_err(skip) else { return Ok(()) };
-    let helm3 = renderer.with_helm(helm3);
+    let Ok(helm3) = renderer.with_helm_3().inspect_err(skip) else { return Ok(()) };
     // None of these generates a random Secret.
     for values in [&[][..], &["replicas=null"], EVERYTHING] {
         let render = |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
         assert_same(&render(&helm3)?, &render(&renderer)?);
+    }
+    [helm3, renderer].iter().try_for_each(|version| version.helm(&["lint", "--strict"], EVERYTHING).map(drop))
+}
+
+#[test]
+fn user_ids_are_set_or_omitted() -> Result<()> {
+    let Some(renderer) = renderer("user_ids_are_set_or_omitted") else { return Ok(()) };
+    let render = |flags: &[&str]| {
+        let arguments = [&["template", "slimfaas", "--namespace=default"], flags].concat();
+        without_labels(objects(&renderer.helm(&arguments, &["kafka.enabled=true"])?)?)
+    };
+    let scratch = Scratch::new("kustomize")?;
+    let path = |name: &str| relative_path(scratch.path(), name);
+    let fields = json!({"resources": [path("overlays/kafka")?], "components": [path("components/openshift")?]});
+    write_kustomization(scratch.path(), fields)?;
+    let omitted = without_labels(objects(&renderer.kustomize(scratch.path())?)?)?;
+    let openshift = "--api-versions=security.openshift.io/v1";
+    assert_same(&render(&[openshift])?, &omitted);
+    assert_same(&render(&["--set=podSecurityContext=null"])?, &omitted);
+
+    // Helm reads the numbers of JSON and of values files as floats.
+    let set = render(&[openshift, r#"--set-json=podSecurityContext={"runAsUser":1000810000,"runAsGroup":0}"#])?;
+    for workload in ["StatefulSet/default/slimfaas", "Deployment/default/slimfaas-kafka"] {
+        let context = &set[workload]["spec"]["template"]["spec"]["securityContext"];
+        let ids = json!([context["runAsUser"], context["runAsGroup"], context["fsGroup"]]);
+        assert_eq!(ids, json!([1_000_810_000, 0, null]), "{workload}");
     }
     Ok(())
 }
@@ -397,14 +421,16 @@ fn permissions_are_exactly_these() -> Result<()> {
     let everywhere = [
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["apps"], "resources": ["deployments/scale", "statefulsets/scale"], "verbs": ["patch"]}),
-        json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"]}),
+        json!({"apiGroups": [""], "resources": ["pods", "services"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["autoscaling"], "resources": ["horizontalpodautoscalers"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["batch"], "resources": ["cronjobs"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["get", "list", "watch", "create", "patch", "delete"]}),
         json!({"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]}),
+        json!({"apiGroups": [""], "resources": ["events"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch"]}),
     ];
-    let lease = [
+    let local = [
+        json!({"apiGroups": [""], "resources": ["namespaces"], "verbs": ["get"]}),
         json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["create"]}),
         json!({
             "apiGroups": ["coordination.k8s.io"], "resources": ["leases"],
@@ -415,8 +441,8 @@ fn permissions_are_exactly_these() -> Result<()> {
         json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}),
         json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["slimfaas-peer"], "verbs": ["get"]}),
     ];
-    let own = Value::from([&everywhere[..], &lease[..], &key[..]].concat());
-    let with_own_key = Value::from([&everywhere[..], &lease[..]].concat());
+    let own = Value::from([&everywhere[..], &local[..], &key[..]].concat());
+    let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
     let mut others = 0;
     for (name, objects) in everything(&renderer)? {
         for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {

@@ -20,6 +20,7 @@ spec:
         SlimFaas/ReplicasMin: "0"
         SlimFaas/ReplicasAtStart: "1"
         SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
+        # Limits asynchronous calls; with SlimFaas/LimitSynchronousCalls: "true", synchronous ones too.
         SlimFaas/NumberParallelRequest: "1"
     spec:
       automountServiceAccountToken: false

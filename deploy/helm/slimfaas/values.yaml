@@ -114,6 +114,13 @@ spread:
   # Topology spread across zones; empty disables it.
   zones: ""
 
+# User and group ids of the gateway and the Kafka connector: a number, or null to omit the id. auto: 65532, but omitted on
+# OpenShift, which assigns ids.
+podSecurityContext:
+  runAsUser: auto
+  runAsGroup: auto
+  fsGroup: auto
+
 serviceAccount:
   annotations: {}
 

@@ -37,7 +37,7 @@ struct HistoryView<'a> {
 /// Returns the history of a function to a caller that is already authorized.
 pub(super) fn answer(table: &Table, history: &History, id: &FunctionId) -> Result<Response<Body>, Rejection> {
     let function = table.view().function(id).cloned().ok_or(Rejection::NotFound)?;
-    let Explanation { state, text, since, until } = history.verdict(&function);
+    let Explanation { state, text, since, until, .. } = history.verdict(&function);
     Ok(json(&HistoryView {
         name: &id.name,
         namespace: &id.namespace,

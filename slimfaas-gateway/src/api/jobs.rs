@@ -172,7 +172,8 @@ async fn answer(
         // Public, like `/jobs/status`.
         JobAction::List => {
             let is_defined = definition.is_some();
-            reads.run(move || views::runs(&reader, &id, is_defined)).await.map(|runs| json(&runs))
+            let is_permitted = permitted().is_ok() || requester(&id, &call.caller, call.is_admin) == Requester::Inside;
+            reads.run(move || views::runs(&reader, &id, is_defined, is_permitted)).await.map(|runs| json(&runs))
         }
         JobAction::Run => run(jobs, &call, &id, &permitted()?).await,
         JobAction::Delete(run) => {

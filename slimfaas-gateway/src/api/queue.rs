@@ -16,7 +16,7 @@ use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
 
-use super::{Api, BlockingWork, json, no_content};
+use super::{Api, BlockingWork, json, no_content, parameter};
 use crate::history::{History, HistoryKind};
 use crate::queue::rejection::store_rejection;
 
@@ -309,7 +309,7 @@ fn depths(store: &Store, function: &FunctionId) -> Result<Depths, Rejection> {
     })
 }
 
-fn parsed(id: &str) -> Result<RequestId, Rejection> {
+pub(super) fn parsed(id: &str) -> Result<RequestId, Rejection> {
     RequestId::parse(id).ok_or(Rejection::NotFound)
 }
 
@@ -318,7 +318,7 @@ fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRe
     found.filter(|found| found.function == *function).ok_or(Rejection::NotFound)
 }
 
-fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
+pub(super) fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
     Some(find(store, function, id)?).filter(RequestRecord::is_dead).ok_or(Rejection::NotFound)
 }
 
@@ -328,15 +328,17 @@ fn queued_request(store: &Store, function: &FunctionId, id: RequestId) -> Result
 
 fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
-    let request = store.request(found.id).map_err(store_rejection)?;
-    let request = request.and_then(|bytes| RequestPayload::decode(bytes).ok()).map(request_view);
-    Ok(QueuedRequestView { request, ..view(&found) })
+    Ok(QueuedRequestView { request: payload(store, id)?.map(request_view), ..view(&found) })
+}
+
+/// Reads the HTTP message of a queued request; `None` if it is gone or unreadable.
+pub(super) fn payload(store: &Store, id: RequestId) -> Result<Option<RequestPayload>, Rejection> {
+    Ok(store.request(id).map_err(store_rejection)?.and_then(|bytes| RequestPayload::decode(bytes).ok()))
 }
 
 /// Parses the pagination cursor `?after=`.
-fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
-    let after = query.into_iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("after="));
-    let Some(text) = after else { return Ok(0) };
+pub(super) fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
+    let Some(text) = parameter(query, "after") else { return Ok(0) };
     text.parse().map_err(|_not_a_number| Rejection::BadRequest("after= must be a number that Next gave"))
 }
 
@@ -423,8 +425,13 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     }
 }
 
+/// Returns the value of a stored header as text, unless it is a credential.
+pub(super) fn shown_header(name: &str, value: &[u8]) -> String {
+    let is_secret = matches!(name, "authorization" | "cookie" | "dpop");
+    if is_secret { "(hidden)".to_owned() } else { String::from_utf8_lossy(value).into_owned() }
+}
+
 fn request_view(stored: RequestPayload) -> RequestView {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (body_bytes, body) = match &stored.body {
         request::QueuedBody::Inline(bytes) => {
             let start = &bytes[..bytes.len().min(BODY_SHOWN)];
@@ -435,21 +442,14 @@ fn request_view(stored: RequestPayload) -> RequestView {
     RequestView {
         method: stored.method,
         path_and_query: stored.path_and_query,
-        // Credentials are hidden.
-        headers: stored
-            .headers
-            .iter()
-            .map(|(name, value)| {
-                let secret = matches!(name.as_str(), "authorization" | "cookie" | "dpop");
-                (name.clone(), if secret { "(hidden)".to_owned() } else { text(value) })
-            })
-            .collect(),
+        headers: stored.headers.iter().map(|(name, value)| (name.clone(), shown_header(name, value))).collect(),
         body_bytes,
         body,
     }
 }
 
-fn time(unix_ms: u64) -> String {
+/// Formats milliseconds since 1970 as in RFC 3339.
+pub(super) fn time(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map(|time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)).unwrap_or_default()
 }

@@ -9,9 +9,12 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 
 use super::assets::DashboardFile;
+use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
-use super::{Api, documents, health, history, jobs, logs, page, queue, status, store, wake};
+use super::{
+    Api, access, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status, store, wake,
+};
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +31,13 @@ pub(super) enum ApiRoute<'a> {
     Logs { name: &'a str },
     StoreStatus,
     StoreBackup,
+    DebugQuery,
+    DebugSamples,
     WakeAll,
     Wake { name: &'a str },
     QueuedRequest { id: &'a str },
     Queue(QueueRoute<'a>),
+    DeadLetters(DeadLetterRoute<'a>),
     Job(JobRoute<'a>),
 }
 
@@ -40,8 +46,8 @@ impl<'a> ApiRoute<'a> {
     pub(super) fn parse(method: &Method, target: &'a PathAndQuery) -> Result<Self, Rejection> {
         const READ: &str = "GET, HEAD";
         let path = target.path().strip_prefix('/').ok_or(Rejection::NotFound)?;
-        // No route has more than five segments, so the rest of a longer path is not split.
-        let segments: Vec<&str> = path.splitn(6, '/').collect();
+        // No route has more than six segments, so the rest of a longer path is not split.
+        let segments: Vec<&str> = path.splitn(7, '/').collect();
         let (allowed, route) = match segments[..] {
             [""] => ("GET, HEAD, POST", Self::Page),
             ["health"] => (READ, Self::Health),
@@ -53,6 +59,9 @@ impl<'a> ApiRoute<'a> {
             ["wake-functions"] => ("GET, POST", Self::WakeAll),
             ["store", "status"] => ("GET", Self::StoreStatus),
             ["store", "backup"] => ("GET", Self::StoreBackup),
+            ["debug", "promql", "eval"] => ("POST", Self::DebugQuery),
+            ["debug", "store"] => (READ, Self::DebugSamples),
+            ["data", "dead-letters", ref rest @ ..] => return dead_letters::route(method, rest).map(Self::DeadLetters),
             // Names are never empty.
             [_, "", ..] => return Err(Rejection::NotFound),
             ["status-function", name] => (READ, Self::Status { name }),
@@ -77,11 +86,13 @@ impl<'a> ApiRoute<'a> {
             | Self::Document
             | Self::StatusAll
             | Self::StatusStream
+            | Self::DebugQuery
+            | Self::DebugSamples
             | Self::Status { .. }
             | Self::History { .. }
             | Self::QueuedRequest { .. } => false,
             Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
-            Self::StoreStatus | Self::StoreBackup => true,
+            Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) => true,
             Self::Queue(route) => route.action.needs_administrator(),
             Self::Job(route) => route.action.needs_administrator(),
         }
@@ -121,7 +132,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, name),
         ApiRoute::StatusStream => {
             let changes = query.is_some_and(|query| query.split('&').any(|pair| pair == "changes=true"));
-            api.stream.open(request.client(), api.tokens.access(head), changes)
+            api.stream.open(request.client(), access::status_access(api, &request), changes)
         }
         ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
         ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
@@ -142,6 +153,9 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         }
         // Boxed to keep the future of other routes small.
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
+        ApiRoute::DeadLetters(route) => return Box::pin(dead_letters::serve(api, request, route)).await,
+        ApiRoute::DebugQuery => return Box::pin(debug::evaluate(api, request)).await,
+        ApiRoute::DebugSamples => return Box::pin(debug::count_samples(api, request)).await,
     };
     Ok(answer.unwrap_or_else(Rejection::into_response))
 }
@@ -149,8 +163,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
 /// Returns whether no other origin may read the path, even a listed one. Queued requests contain tokens and cookies of
 /// other callers, the history of a function names its callers, and its log may contain anything.
 fn is_confidential(path: &str) -> bool {
-    path.starts_with("/async-functions/")
-        || path.starts_with("/store/")
+    ["/async-functions/", "/data/", "/debug/", "/store/"].into_iter().any(|prefix| path.starts_with(prefix))
         || path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'))
 }
 

@@ -244,11 +244,10 @@ impl LastReading {
 
 impl StatusReading {
     fn state(&self, has_pages: bool) -> StateObject<'_> {
-        let queue = |row: &'_ FunctionRow| row.queue.as_ref().map(|queue| queue.ready + queue.running + queue.waiting);
-        let queues = self
-            .functions
-            .iter()
-            .filter_map(|row| Some(QueueLength { name: &row.function.id.name, length: queue(row)? }));
+        let queues = self.functions.iter().map(|row| QueueLength {
+            name: &row.function.id.name,
+            length: row.queue.as_ref().map_or(0, |queue| queue.ready + queue.running + queue.waiting),
+        });
         StateObject {
             functions: self.functions.iter().map(FunctionObject::full).collect(),
             queues: queues.collect(),

@@ -143,7 +143,7 @@ impl Asynchronous {
         let listed = channel.map(Channel::is_listed);
         let stats = Arc::default();
         let readiness_worker = ReadinessWorker::new(store.clone(), channel);
-        let documents = ApiDocuments::new(Arc::clone(table), store.clone(), budgets.process);
+        let documents = ApiDocuments::new(config, Arc::clone(table), store.clone(), budgets.process);
         Ok(Self {
             admin: StoreAdmin::new(store.clone(), bodies.clone()).map_err(unusable)?,
             store,

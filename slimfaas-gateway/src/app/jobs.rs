@@ -36,6 +36,8 @@ pub(super) fn open(
         store: asynchronous.store.clone(),
         definitions: Definitions::new(configured, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
+        table: Arc::clone(&source.table),
+        cluster: Arc::clone(&source.cluster),
         limits: config.jobs,
         spec_bytes: asynchronous.budgets.process.job_specs,
         stats: Arc::default(),

@@ -1,6 +1,9 @@
 //! Creates the cluster that provides functions, from the command line and the configuration.
 
+use std::fs::DirBuilder;
+use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
 use slimfaas_cluster::kube::{ConnectError, KubeCluster, KubeOptions};
 use slimfaas_cluster::local::manifest::Manifest;
 use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, StateError};
-use slimfaas_config::url_template::{UrlError, UrlTemplate};
+use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_ebpf::contract::Key;
 use slimfaas_model::caller::Caller;
@@ -94,12 +97,17 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
         config.admin_token_file = Some(path);
     }
     config.store_is_ephemeral |= !manifest.state.persistent && config.store_directory.is_none();
-    let configs: Vec<Config> = (0..manifest.nodes).map(|node| local_node(node, &manifest, &config)).collect();
+    let mut configs: Vec<Config> = (0..manifest.nodes).map(|node| local_node(node, &manifest, &config)).collect();
     let table = Table::new(&config.namespace);
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
     let options = LocalOptions { output: Output::to_stdout(config.log.no_color), wrapper };
     let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), &config.namespace, options);
+    for node in &mut configs {
+        if let CorsOrigins::Listed(listed) = &mut node.cors {
+            listed.extend(cluster.process_origins());
+        }
+    }
     let keys = KeySource::Fixed(Keys::random());
     let source = |node: usize| {
         let running = Arc::clone(&cluster);
@@ -179,9 +187,9 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
 /// Returns the problems of an invalid list or URL template.
 pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem>), Vec<Problem>> {
     let table = Table::new(&config.namespace);
-    let template = UrlTemplate::parse(&config.base_function_url)
-        .map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
-    let functions = fixed_functions::parse(text, &template, &config.namespace)?;
+    let templates =
+        config.url_templates().map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
+    let functions = fixed_functions::parse(text, &templates, &config.namespace)?;
     let nodes = FixedPeers::new(&config.peer.nodes, &config.pod_name);
     let peers = |key_file: &PathBuf| Peers {
         keys: KeySource::File(key_file.clone()),
@@ -218,6 +226,28 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     Ok((source, functions.warnings))
 }
 
+/// Creates the default store directory of a fixed list. If that fails, as on a read-only file system, the gateway runs
+/// without a store.
+pub fn create_temporary_store(config: &mut Config) {
+    const REMEDY: &str = "mount a volume and set SlimFaas__Store__Directory";
+    let Some(dir) = config.store_directory.as_ref().filter(|_| config.store_is_temporary) else { return };
+    match create_private_directory(dir) {
+        Ok(()) => tracing::warn!(?dir, "storing queued requests in a temporary directory; {REMEDY}"),
+        Err(error) => {
+            tracing::warn!(?dir, %error, "failed to create the store, so asynchronous calls get 503; {REMEDY}");
+            config.store_directory = None;
+        }
+    }
+}
+
+fn create_private_directory(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    // The name is predictable, so another user may have created it first.
+    let found = dir.symlink_metadata()?;
+    let is_own = found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
+    if is_own { Ok(()) } else { Err(io::Error::other("it is a symbolic link, or belongs to another user")) }
+}
+
 /// Connects to the Kubernetes API, whose workloads are the functions. Completes `config` with the size and the lifetime
 /// of the store's volume, from the pod's own spec.
 ///
@@ -231,7 +261,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         salt,
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),
-        template: UrlTemplate::parse(&config.base_function_url)?,
+        templates: config.url_templates()?,
         pod_name: config.pod_name.clone(),
         peer_port: config.peer.port,
         shares_key: config.peer.key_file.is_none(),
@@ -298,7 +328,7 @@ pub enum KubernetesError {
         /// Path of the salt file.
         file: PathBuf,
         /// The underlying error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The identity salt is malformed.
     #[error("invalid identity salt {file}: {source}")]

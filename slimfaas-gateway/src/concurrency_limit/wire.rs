@@ -1,6 +1,7 @@
 //! The messages that transfer permits between gateways. Pure.
 
-use slimfaas_model::codec::{record, tagged};
+use bytes::Bytes;
+use slimfaas_model::codec::{Codec, record, tagged};
 use slimfaas_model::function::FunctionId;
 
 tagged! {
@@ -10,6 +11,19 @@ tagged! {
         Borrow(BorrowRequest) = 1,
         /// Requests confirmation that the receiver uses none of the sender's permits.
         Return(ReturnRequest) = 2,
+        /// Probes a route.
+        Ping = 3,
+        /// Asks the receiver to forward an encoded request to the gateway `to`.
+        Relay { to: String, request: Bytes } = 4,
+        /// Carries an encoded request of the gateway `from`.
+        Relayed { from: String, request: Bytes } = 5,
+    }
+}
+
+impl PermitsRequest {
+    /// Wraps this request for a relay.
+    pub(super) fn relayed_to(&self, gateway: &str) -> Self {
+        Self::Relay { to: gateway.to_owned(), request: self.to_row().into() }
     }
 }
 
@@ -54,5 +68,15 @@ tagged! {
         Transferred { pod: Option<String> } = 1,
         /// The sender's permits are unused, except those of the functions in `used`.
         Returned { used: Vec<FunctionId> } = 2,
+        /// The probe has reached its target.
+        Pong = 3,
+        /// A hop of the route did not reply.
+        NoReply = 4,
+        /// A hop of the route refused the connection.
+        NotRunning = 5,
+        /// The relay has found that the target is not running.
+        TargetStopped = 6,
+        /// The relay has had no contact with the target for longer than its lease.
+        TargetLost = 7,
     }
 }

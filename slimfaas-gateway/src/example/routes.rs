@@ -44,12 +44,16 @@ GET  /status/{code}                  that status
 GET  /call?url=http://host:port/path the response of another URL (&method=POST sets the method)
 POST /                               receives an event and returns its type
 GET  /openapi.json                   an OpenAPI document for some of these routes
+GET  /redirect                       a redirect to this list
 GET  /crash                          exits the process
 GET  /health                         200; gRPC health checks are supported too
 ";
 
-pub(super) async fn serve(request: Request<Incoming>, name: &str) -> ExampleResponse {
+pub(super) async fn serve(request: Request<Incoming>, name: &str, is_loading: bool) -> ExampleResponse {
     let path = request.uri().path();
+    if is_loading && !matches!(path, "/health" | "/redirect") {
+        return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{name} is loading\n"));
+    }
     if let Some(guest) = path.strip_prefix("/hello/") {
         return text(StatusCode::OK, format!("Hello {} from {name}\n", decoded(guest)));
     }
@@ -75,6 +79,7 @@ pub(super) async fn serve(request: Request<Incoming>, name: &str) -> ExampleResp
         (&Method::GET, "/headers") => headers(&request),
         (&Method::GET | &Method::POST, "/call") => call(&request).await,
         (&Method::GET, "/openapi.json") => with_type("application/json", include_str!("openapi.json")),
+        (&Method::GET, "/redirect") => redirect(),
         (&Method::GET, "/crash") => crash(),
         _ => text(StatusCode::NOT_FOUND, "unknown path; GET / lists the routes\n"),
     }
@@ -98,6 +103,12 @@ fn text(status: StatusCode, content: impl Into<Bytes>) -> ExampleResponse {
 
 fn json(content: &serde_json::Value) -> ExampleResponse {
     with_type("application/json", content.to_string())
+}
+
+fn redirect() -> ExampleResponse {
+    let mut response = text(StatusCode::FOUND, "");
+    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("./"));
+    response
 }
 
 fn bad_request(message: &str) -> ExampleResponse {

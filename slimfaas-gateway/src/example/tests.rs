@@ -18,7 +18,7 @@ async fn server() -> Server {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move { serve(listener, "test-0", async { drop(stopped.await) }).await.unwrap() });
+    tasks.spawn(async move { serve(listener, "test-0", Duration::ZERO, async { drop(stopped.await) }).await.unwrap() });
     Server { address, stop, tasks }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use slimfaas_runtime::clock;
 use slimfaas_runtime::drain;
-use slimfaas_scaler::explain::FunctionState;
+use slimfaas_scaler::explain::Concern;
 use slimfaas_store::Store;
 use slimfaas_table::cluster::Cluster;
 use tokio::sync::watch;
@@ -25,13 +25,13 @@ const FILE: &str = "history";
 const QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between checks for functions that need attention.
-const TICK: Duration = Duration::from_secs(10);
+const TICK: Duration = Duration::from_secs(1);
 
 /// Ticks between sweeps: one minute.
-const SWEEP_TICKS: u32 = 6;
+const SWEEP_TICKS: u32 = 60;
 
 /// Ticks between saves: five minutes.
-const SAVE_TICKS: u32 = 30;
+const SAVE_TICKS: u32 = 300;
 
 /// Maximum wait for the file to be read or written, as the disk may hang.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +95,7 @@ impl History {
         }
     }
 
-    /// Reports each function once when it starts to need attention. Only the leader sends reports.
+    /// Diagnoses failed starts, and reports each new reason for attention once. Only the leader sends reports.
     fn report_attention(&self, cluster: &dyn Cluster) {
         let view = Arc::clone(&self.table.view());
         let concerned = |record: &FunctionRecord| record.is_reported() || record.may_need_attention();
@@ -105,10 +105,11 @@ impl History {
         let functions: Vec<_> = functions.filter_map(|(id, _)| view.function(id)).collect();
         drop(records);
         for function in functions {
+            self.diagnose(function, cluster);
             let verdict = self.verdict(function);
-            let needs_attention = verdict.state == FunctionState::Attention;
-            let is_new = self.records.lock().change(&function.id, |record| record.set_reported(needs_attention));
-            if needs_attention && is_new && leads {
+            // Problems with annotations have Events of their own.
+            let concern = verdict.concern.filter(|concern| leads && *concern != Concern::Annotation);
+            if self.records.lock().change(&function.id, |record| record.set_reported(concern)) {
                 cluster.report_attention(&function.id, &verdict.text);
             }
         }

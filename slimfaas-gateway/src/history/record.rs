@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_runtime::clock::Instant;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_scaler::explain::{self, Failure, QueueSummary};
+use slimfaas_scaler::explain::{self, Concern, Failure, QueueSummary};
 use slimfaas_store::state::queue::function::FunctionQueue;
+use slimfaas_table::cluster::ScaleError;
 use slimfaas_table::pod::PodState;
 use slimfaas_table::start::StartReceipt;
 use slimfaas_table::view::Function;
@@ -100,9 +102,9 @@ pub(super) struct FunctionRecord {
     /// Number of 5xx responses already recorded.
     #[serde(skip)]
     errors: u64,
-    /// Whether the function has been reported as needing attention.
+    /// The problem that was last reported, while it lasts.
     #[serde(skip)]
-    is_reported: bool,
+    reported: Option<Concern>,
 }
 
 /// Last observed state of the queue.
@@ -124,21 +126,28 @@ pub(super) struct Seen {
     pub(super) decided: Instant,
     pub(super) scaled_by_others: bool,
     pub(super) refused: Option<String>,
+    /// Whether retrying the refused scale request is futile.
+    pub(super) is_denied: bool,
+    /// Whether a requested replica is missing, or a pod is not ready.
+    is_short: bool,
+    is_serving: bool,
     pub(super) failure: Option<SeenFailure>,
 }
 
 /// A start failure observed since the function was last ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SeenFailure {
-    reason: String,
-    message: Option<Arc<str>>,
+    pub(super) cause: StartFailure,
+    /// Start of the failure, in Unix milliseconds.
     since: u64,
+    /// Time at which the cause was first broken, in Unix milliseconds. Restarts in a crash loop do not reset it.
+    broken_since: Option<u64>,
 }
 
 impl SeenFailure {
     pub(super) fn at(&self, now: u64) -> Failure<'_> {
         let lasts = Duration::from_millis(now.saturating_sub(self.since));
-        Failure { reason: &self.reason, message: self.message.as_deref(), lasts }
+        Failure { cause: &self.cause, lasts }
     }
 }
 
@@ -171,7 +180,10 @@ impl FunctionRecord {
     pub(super) fn observe(&mut self, function: &Function, decision: &Decision, leads: bool, now: HistoryTime) {
         let before = self.seen.take();
         let (requested, ready) = (function.replicas_requested, function.replicas_ready());
-        let failure = self.follow_failure(function, before.as_ref(), now.millis);
+        let same_start =
+            before.as_ref().filter(|before| before.ready == ready && (before.requested > 0) == (requested > 0));
+        let failure = same_start.and_then(|before| before.failure.clone());
+        let is_starting = function.pods.iter().any(|pod| !matches!(pod.state, PodState::Ready | PodState::Terminating));
         let mut seen = Seen {
             requested,
             ready,
@@ -181,6 +193,9 @@ impl FunctionRecord {
             decided: now.at,
             scaled_by_others: before.as_ref().is_some_and(|before| before.scaled_by_others),
             refused: None,
+            is_denied: false,
+            is_serving: function.is_serving,
+            is_short: ready < requested || is_starting,
             failure,
         };
         if let Some(before) = before {
@@ -196,7 +211,7 @@ impl FunctionRecord {
                 self.add(now.millis, HistoryKind::Scaled, text, details, 1);
             } else if decision.replicas != requested {
                 // The scale request has not taken effect yet.
-                seen.refused = before.refused;
+                (seen.refused, seen.is_denied) = (before.refused, before.is_denied);
             }
             if ready > before.ready {
                 self.add(now.millis, HistoryKind::Replica, "Replica ready".to_owned(), None, 1);
@@ -204,15 +219,16 @@ impl FunctionRecord {
                 self.add(now.millis, HistoryKind::Replica, "Replica lost".to_owned(), None, 1);
             }
         }
-        self.step(now.millis, requested, ready, seen.failure.is_some());
+        self.step(now.millis, requested, ready, seen.is_failing());
         self.seen = Some(seen);
         self.import_cold_start(function);
     }
 
     /// Records that the cluster rejected a scale request.
-    pub(super) fn refused(&mut self, error: String) {
+    pub(super) fn refused(&mut self, error: &ScaleError) {
         if let Some(seen) = &mut self.seen {
-            seen.refused = Some(truncated(error));
+            seen.refused = Some(truncated(error.to_string()));
+            seen.is_denied = matches!(error, ScaleError::Denied(_));
         }
     }
 
@@ -277,17 +293,19 @@ impl FunctionRecord {
     /// Returns whether the function may need attention, as a cheap pre-check.
     pub(super) fn may_need_attention(&self) -> bool {
         let is_blocked = |seen: &Seen| matches!(seen.decision.reason, Reason::BlockedByDependency(_));
-        let is_stuck = |seen: &Seen| seen.failure.is_some() || seen.refused.is_some() || is_blocked(seen);
-        self.seen.as_ref().is_some_and(is_stuck) || self.queue().dead > 0
+        let is_stuck =
+            |seen: &Seen| seen.is_short || seen.failure.is_some() || seen.refused.is_some() || is_blocked(seen);
+        self.seen.as_ref().is_some_and(|seen| is_stuck(seen) || seen.decision.conflict.is_some())
+            || self.queue().dead > 0
     }
 
     pub(super) fn is_reported(&self) -> bool {
-        self.is_reported
+        self.reported.is_some()
     }
 
-    /// Sets whether the function is reported. Returns true for a new report.
-    pub(super) fn set_reported(&mut self, is_reported: bool) -> bool {
-        std::mem::replace(&mut self.is_reported, is_reported) != is_reported
+    /// Sets the problem to report, and returns whether it is a new one.
+    pub(super) fn set_reported(&mut self, concern: Option<Concern>) -> bool {
+        std::mem::replace(&mut self.reported, concern) != concern && concern.is_some()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -343,22 +361,34 @@ impl FunctionRecord {
         }
     }
 
-    fn follow_failure(&mut self, function: &Function, before: Option<&Seen>, now: u64) -> Option<SeenFailure> {
-        let ready = function.replicas_ready();
-        let is_better = ready >= function.replicas_requested || before.is_some_and(|before| ready > before.ready);
-        let previous = before.and_then(|before| before.failure.clone()).filter(|_| !is_better);
-        let failed = function.pods.iter().find_map(|pod| match &pod.state {
-            PodState::Failed(reason) | PodState::Pending(Some(reason)) => Some((reason, &pod.message)),
-            _ => None,
-        });
-        let Some((reason, message)) = failed else { return previous };
-        let since = previous.as_ref().map_or(now, |previous| previous.since);
-        let failure = SeenFailure { reason: reason.clone(), message: message.clone(), since };
-        if previous.as_ref() != Some(&failure) {
-            let text = explain::capitalized(&failure.at(now).describe(function.image.as_deref()));
-            self.add(now, HistoryKind::Replica, text, None, 1);
+    /// Records the current reason why replicas do not start, at `now` in Unix milliseconds.
+    pub(super) fn follow_failure(&mut self, cause: Option<StartFailure>, now: u64) {
+        let Some(seen) = &mut self.seen else { return };
+        let is_slow = |cause: &StartFailure| cause.severity == FailureSeverity::Slow;
+        let previous = seen.failure.take();
+        let mut entry = None;
+        if let Some(cause) = cause {
+            let previous = previous.as_ref().filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
+            // Messages change with every attempt, and most starts are slow for a moment.
+            let is_new = !is_slow(&cause) && previous.is_none_or(|previous| previous.cause.reason != cause.reason);
+            let since = previous.map_or(now, |previous| previous.since);
+            let broken_since = previous.and_then(|previous| previous.broken_since).or(cause.is_broken().then_some(now));
+            let failure = seen.failure.insert(SeenFailure { cause, since, broken_since });
+            entry = is_new.then(|| explain::capitalized(&failure.at(now).describe()));
         }
-        Some(failure)
+        let (requested, ready, is_failing) = (seen.requested, seen.ready, seen.is_failing());
+        self.step(now, requested, ready, is_failing);
+        if let Some(text) = entry {
+            self.add(now, HistoryKind::Replica, text, None, 1);
+            self.reported.take_if(|concern| *concern == Concern::StartFailure);
+        }
+    }
+
+    /// Returns whether calls should fail instead of waiting, at `now` in Unix milliseconds.
+    pub(super) fn is_broken(&self, now: u64) -> bool {
+        let failure = self.seen.as_ref().filter(|seen| !seen.is_serving).and_then(|seen| seen.failure.as_ref());
+        let since = failure.filter(|failure| failure.cause.is_broken()).and_then(|failure| failure.broken_since);
+        since.is_some_and(|since| Duration::from_millis(now.saturating_sub(since)) >= explain::ATTENTION_AFTER)
     }
 
     fn follow_template(&mut self, before: &Seen, function: &Function, now: u64) {
@@ -410,19 +440,23 @@ impl ReplicaStep {
 }
 
 impl Seen {
+    fn is_failing(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.cause.severity > FailureSeverity::Slow)
+    }
+
     /// Returns the reason for scaling to `to` replicas, or `None` if no decision explains it.
     fn reason_for(&self, to: u32, next: &Decision, now: Instant) -> Option<Reason> {
         if self.decision.replicas == to {
             return Some(self.decision.reason.clone());
         }
         // Another gateway may have decided a moment before this one.
-        let is_awaited = next.replicas == to && next.needed_for.is_some();
+        let is_awaited = next.replicas == to && next.needed_for.is_some() && next.reason != Reason::RecentStart;
         if self.requested == 0 && is_awaited {
             return Some(next.reason.clone());
         }
         let age = now.saturating_duration_since(self.decided);
         let is_over = self.decision.needed_for.is_some_and(|left| left <= age + TIMER_SKEW);
-        (is_over && to == self.spec.replicas_min).then_some(Reason::Idle)
+        (is_over && to == self.decision.scheduled_min.unwrap_or(self.spec.replicas_min)).then_some(Reason::Idle)
     }
 }
 

@@ -110,7 +110,10 @@ fn for_started(id: RunId, is_created: bool, input: &RunsInput<'_>, actions: &mut
     };
     match &seen.state {
         RunState::Succeeded => actions.commands.push(JobCommand::Finish { id, end: RunEnd::Succeeded }),
-        RunState::Failed(reason) => actions.commands.push(JobCommand::Finish { id, end: RunEnd::failed(reason) }),
+        RunState::Failed(_) => {
+            let end = RunEnd::failed(&seen.reason().unwrap_or_default());
+            actions.commands.push(JobCommand::Finish { id, end });
+        }
         // The log records the run before it is unsuspended, so a duplicate that is created later never starts.
         _ if !is_created => actions.commands.push(JobCommand::Created { id }),
         _ if seen.held.is_some() && !seen.is_leaving => actions.requests.push((id, ClusterAction::Unsuspend)),
@@ -237,7 +240,7 @@ mod tests {
     }
 
     fn seen(state: RunState, is_leaving: bool) -> SeenRun {
-        SeenRun { job: job(), state, queued_ms: 1, started_ms: 2, ttl_ms: 100, is_leaving, held: None }
+        SeenRun { job: job(), state, failure: None, queued_ms: 1, started_ms: 2, ttl_ms: 100, is_leaving, held: None }
     }
 
     fn held(is_leaving: bool) -> SeenRun {

@@ -14,6 +14,8 @@ use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::queue::command::{Command, Limit, Reply};
 use slimfaas_store::{Entropy, Store, StoreError};
+use slimfaas_table::Table;
+use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::jobs::JobRunner;
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
@@ -37,6 +39,10 @@ pub struct Jobs {
     pub definitions: Definitions,
     /// Executes runs in the cluster.
     pub runner: Arc<dyn JobRunner>,
+    /// The functions that runs may depend on.
+    pub table: Arc<Table>,
+    /// Source of the state of other dependencies.
+    pub cluster: Arc<dyn Cluster>,
     /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
     /// Bytes for the specs of queued runs. Those of schedules get a quarter as much.

@@ -82,8 +82,9 @@ impl Fixture {
             JobLimits { request_bytes: 1000, waiting_per_job: 10, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), self.processes.jobs(), "default");
         let runner: Arc<dyn JobRunner> = Arc::<LocalCluster>::clone(&self.processes);
-        let store = self.stores.store(node);
-        Jobs { store, definitions, runner, limits, spec_bytes: u64::MAX, stats: Arc::default(), tracer: None }
+        let (store, stats) = (self.stores.store(node), Arc::default());
+        let (table, cluster) = (Arc::clone(&self.table), Arc::<LocalCluster>::clone(&self.processes));
+        Jobs { store, definitions, runner, table, cluster, limits, spec_bytes: u64::MAX, stats, tracer: None }
     }
 
     fn start_worker(&mut self, node: &'static str) {
@@ -92,9 +93,8 @@ impl Fixture {
 
     /// Replaces the running worker.
     fn start_worker_with(&mut self, node: &'static str, runner: Arc<dyn JobRunner>) {
-        let cluster = Arc::<LocalCluster>::clone(&self.processes);
         let jobs = Jobs { runner, ..self.jobs(node) };
-        let worker = JobsWorker::new(jobs, Arc::clone(&self.table), cluster, Arc::new(NothingToWake));
+        let worker = JobsWorker::new(jobs, Arc::new(NothingToWake));
         let mut tasks = JoinSet::new();
         tasks.spawn(worker.run(self._end.1.clone()));
         self.workers.insert(node, tasks);

@@ -15,8 +15,6 @@ use slimfaas_runtime::drain;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_store::{Role, Store, StoreError};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::jobs::{ClusterJobs, RunName};
 use slimfaas_table::cluster::seen_runs::SeenRuns;
 use slimfaas_table::wake::Wake;
@@ -26,6 +24,7 @@ use tokio::task::{self, JoinError, JoinSet};
 use super::actions::{self, ClusterAction, DueSchedule, RunActions, RunsInput};
 use super::executor::{self, RetryLater, current_view, propose, spec_of};
 use super::handle::{JobStats, Jobs};
+use super::reasons::ReportedCauses;
 use super::resolve::{Requester, resolve, resolve_configured};
 use super::trace::span_of;
 
@@ -60,9 +59,8 @@ const REQUESTS_MAX: usize = 16;
 /// Reconciles runs and schedules with the cluster while this node leads the store.
 pub struct JobsWorker {
     jobs: Jobs,
-    table: Arc<Table>,
-    cluster: Arc<dyn Cluster>,
     wake: Arc<dyn Wake>,
+    causes: ReportedCauses,
     /// Dependencies of queued and started runs.
     depends: BTreeMap<RunId, Vec<String>>,
     /// Failed requests: how often, and when they are repeated.
@@ -79,13 +77,12 @@ pub struct JobsWorker {
 }
 
 impl JobsWorker {
-    /// Creates the worker. It checks and wakes the dependencies of runs through `table`, `cluster` and `wake`.
-    pub fn new(jobs: Jobs, table: Arc<Table>, cluster: Arc<dyn Cluster>, wake: Arc<dyn Wake>) -> Self {
+    /// Creates the worker. It wakes the dependencies of runs through `wake`.
+    pub fn new(jobs: Jobs, wake: Arc<dyn Wake>) -> Self {
         Self {
             jobs,
-            table,
-            cluster,
             wake,
+            causes: ReportedCauses::default(),
             depends: BTreeMap::new(),
             failed: BTreeMap::new(),
             done: BTreeMap::new(),
@@ -145,6 +142,7 @@ impl JobsWorker {
         }
         let seen = self.jobs.runner.runs().borrow().clone();
         if let Some(seen) = seen {
+            self.causes.report(&self.jobs, &view, &seen, &self.depends);
             let actions = self.for_runs(&view, &seen);
             let expiry = actions.next_expiry_ms.map(|at| Duration::from_millis(at.saturating_sub(store.time_ms())));
             sleep = sleep.min(expiry.unwrap_or(SLEEP_MAX)).min(self.sleep_for_runs());
@@ -229,14 +227,16 @@ impl JobsWorker {
     /// The runs whose dependencies are not ready, and the queued ones with a dependency that does not exist. Wakes
     /// dependencies that are not ready, and keeps the others awake.
     fn blocked(&self, view: &JobsView) -> (BTreeSet<RunId>, BTreeSet<RunId>) {
-        let (table, now) = (self.table.view(), Tick::of(clock::now()));
+        let (table, now) = (self.jobs.table.view(), Tick::of(clock::now()));
         let (mut blocked, mut without) = (BTreeSet::new(), BTreeSet::new());
         for (id, names) in &self.depends {
             let Some(run) = view.runs.get(id) else { continue };
             for name in names {
                 let function = FunctionId::new(&run.job.namespace, name);
                 let is_ready = match table.function(&function) {
-                    Some(function) if function.replicas_ready() >= function.spec.replicas_at_start.max(1) => {
+                    Some(function)
+                        if function.is_serving && function.replicas_ready() >= function.spec.replicas_to_be_ready() =>
+                    {
                         self.wake.called(function, now);
                         true
                     }
@@ -247,7 +247,7 @@ impl JobsWorker {
                     // A workload that is not a function, or does not exist yet.
                     None => {
                         let name = Dependency::Workload(name.clone());
-                        let is_ready = self.cluster.dependency_ready(&run.job, &name);
+                        let is_ready = self.jobs.cluster.dependency_ready(&run.job, &name);
                         if is_ready.is_none() && run.phase == RunPhase::Queued {
                             without.insert(*id);
                         }
@@ -357,7 +357,7 @@ impl JobsChanges {
             applied: jobs.store.applied(),
             runs: jobs.runner.runs(),
             definitions: jobs.definitions.changes(),
-            table: worker.table.changes(),
+            table: jobs.table.changes(),
             role: jobs.store.role(),
         }
     }

@@ -14,6 +14,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::ApiDocumentPath;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_runtime::workers;
 use slimfaas_store::state::documents::command::{DocumentCommand, DocumentPart, PART_BYTES};
 use slimfaas_store::state::queue::command::{Command, Reply};
@@ -104,7 +105,7 @@ impl ApiDocuments {
                 let Some(function) = self.table.view().function(&id).cloned() else { continue };
                 let endpoints = function.endpoints.iter().map(|endpoint| endpoint.id).collect();
                 fetches.insert(id, LastFetch { endpoints, failed: None });
-                running.spawn(fetch_document(function, self.limits.parsed_document));
+                running.spawn(fetch_document(Arc::clone(&self.connector), function, self.limits.parsed_document));
             }
             if running.is_empty() {
                 self.handled.send_replace(request);
@@ -216,9 +217,13 @@ impl ApiDocuments {
     }
 }
 
-async fn fetch_document(function: Arc<Function>, memory: usize) -> (FunctionId, Result<Vec<u8>, FetchError>) {
+async fn fetch_document(
+    connector: Arc<UpstreamConnector>,
+    function: Arc<Function>,
+    memory: usize,
+) -> (FunctionId, Result<Vec<u8>, FetchError>) {
     let fetched = match function.endpoints.first() {
-        Some(endpoint) => fetch::fetch(endpoint, &function.spec.api_document, memory).await,
+        Some(endpoint) => fetch::fetch(&connector, endpoint.direct(), &function.spec.api_document, memory).await,
         None => Err(FetchError::NotFound),
     };
     (function.id.clone(), fetched)

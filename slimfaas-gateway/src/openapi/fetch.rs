@@ -1,6 +1,5 @@
 //! Reads the API document of a running function.
 
-use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
 use slimfaas_runtime::net;
+use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector};
 use slimfaas_table::view::Endpoint;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -38,7 +38,7 @@ pub(super) enum FetchError {
     #[error("the function did not send its document within {} s", TIMEOUT.as_secs())]
     Timeout,
     #[error("the connection to the function failed")]
-    Connection(#[source] io::Error),
+    Connection(#[source] UpstreamConnectError),
     #[error("the function sent invalid HTTP")]
     Http(#[from] hyper::Error),
     #[error("the document is larger than {} KiB, or truncated", .0 >> 10)]
@@ -49,11 +49,21 @@ pub(super) enum FetchError {
 
 /// Fetches a function's document and minifies it. The request neither takes a slot nor keeps the function awake.
 /// The parsed document may take `memory` bytes.
-pub(super) async fn fetch(endpoint: &Endpoint, path: &ApiDocumentPath, memory: usize) -> Result<Vec<u8>, FetchError> {
-    timeout(TIMEOUT, fetch_any(endpoint, path, memory)).await.unwrap_or(Err(FetchError::Timeout))
+pub(super) async fn fetch(
+    connector: &UpstreamConnector,
+    endpoint: &Endpoint,
+    path: &ApiDocumentPath,
+    memory: usize,
+) -> Result<Vec<u8>, FetchError> {
+    timeout(TIMEOUT, fetch_any(connector, endpoint, path, memory)).await.unwrap_or(Err(FetchError::Timeout))
 }
 
-async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath, memory: usize) -> Result<Vec<u8>, FetchError> {
+async fn fetch_any(
+    connector: &UpstreamConnector,
+    endpoint: &Endpoint,
+    path: &ApiDocumentPath,
+    memory: usize,
+) -> Result<Vec<u8>, FetchError> {
     let paths: &[&str] = match path {
         ApiDocumentPath::At(path) => &[path],
         ApiDocumentPath::Usual => &USUAL_PATHS,
@@ -61,7 +71,7 @@ async fn fetch_any(endpoint: &Endpoint, path: &ApiDocumentPath, memory: usize) -
     };
     let mut problem = FetchError::NotFound;
     for candidate in paths {
-        let (status, body) = get(endpoint, candidate, DOCUMENT_BYTES_MAX.min(memory / 8)).await?;
+        let (status, body) = get(connector, endpoint, candidate, DOCUMENT_BYTES_MAX.min(memory / 8)).await?;
         if status != StatusCode::OK {
             if matches!(path, ApiDocumentPath::At(_)) {
                 problem = FetchError::Status(status);
@@ -87,12 +97,17 @@ fn compact(text: &[u8], memory: usize) -> Result<Vec<u8>, InvalidDocument> {
 }
 
 /// Sends a GET request on a dedicated connection. The returned body is empty unless the status is 200.
-async fn get(endpoint: &Endpoint, path: &str, bytes_max: usize) -> Result<(StatusCode, Bytes), FetchError> {
-    let stream = net::connect(&endpoint.address, TIMEOUT).await.map_err(FetchError::Connection)?;
-    let path = format!("{}{path}", endpoint.base_path.as_deref().unwrap_or_default());
+async fn get(
+    connector: &UpstreamConnector,
+    endpoint: &Endpoint,
+    path: &str,
+    bytes_max: usize,
+) -> Result<(StatusCode, Bytes), FetchError> {
+    let stream = connector.connect(&endpoint.url, endpoint.protocol, TIMEOUT).await.map_err(FetchError::Connection)?;
+    let path = format!("{}{path}", endpoint.url.path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
         UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, endpoint.authority.clone()),
-        UpstreamProtocol::H2c => Request::get(format!("http://{}{path}", endpoint.address)),
+        UpstreamProtocol::H2c => Request::get(format!("{}{path}", endpoint.url.origin())),
     };
     let request = request.header(header::ACCEPT, "application/json").header(header::USER_AGENT, "slimfaas-openapi");
     let request = request.body(Empty::<Bytes>::new()).map_err(|_not_a_uri| FetchError::NotFound)?;

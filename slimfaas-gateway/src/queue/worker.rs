@@ -9,7 +9,7 @@ use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
-use slimfaas_model::spec::ConcurrencyLimits;
+use slimfaas_model::spec::{CONCURRENCY_DEFAULT, ConcurrencyLimits};
 use slimfaas_model::stats::AsyncStats;
 use slimfaas_proxy::deliver::{Content, Delivered, Delivery};
 use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
@@ -53,9 +53,6 @@ const UPDATE_SPACING: Duration = Duration::from_millis(2);
 /// Functions with queued requests are marked as called this often. Peers learn of calls without the log, so the gateway
 /// that scales keeps these functions awake even if its own store is unavailable.
 const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
-
-/// Default concurrency limit for a function's asynchronous requests, as in SlimFaas (.NET).
-const CONCURRENCY_DEFAULT: u32 = 10;
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
@@ -267,7 +264,7 @@ impl QueueWorker {
                 self.pending.extend(queue.filter(|queue| queue.pending() > 0).map(|queue| queue.id.clone()));
                 self.update_demand(function, queue.filter(|_| is_current));
             }
-            let wanted = function.map_or(0, |function| slots(function));
+            let wanted = function.filter(|function| function.is_serving).map_or(0, |function| slots(function));
             if leads && wanted != queue.map_or(0, |queue| queue.slots) {
                 self.propose_slots(id, wanted);
             }
@@ -289,7 +286,7 @@ impl QueueWorker {
         counts.waiting.store(narrow(queue.map_or(0, |queue| queue.waiting)), Ordering::Relaxed);
         let pending = narrow(queue.map_or(0, FunctionQueue::pending));
         let former = function.live.queued.swap(pending, Ordering::SeqCst);
-        if pending > 0 && (former == 0 || function.endpoints.is_empty()) {
+        if pending > 0 && (former == 0 || !function.is_serving) {
             self.wake.wake(function, Tick::of(clock::now()));
         } else if pending > 0 {
             self.wake.called(function, Tick::of(clock::now()));
@@ -395,7 +392,7 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
 
 /// Returns the concurrency limit for a function's asynchronous requests.
 fn slots(function: &Function) -> u32 {
-    let ConcurrencyLimits { per_function, per_pod } = function.spec.concurrency;
+    let ConcurrencyLimits { per_function, per_pod, .. } = function.spec.concurrency;
     let by_pods = function.replicas_ready().saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
     per_function.unwrap_or(CONCURRENCY_DEFAULT).min(by_pods)
 }

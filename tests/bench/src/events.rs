@@ -36,7 +36,8 @@ pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
     let mut functions = vec![subscriber(silent.local_addr()?.port(), "hanging")];
     functions.extend(responsive.iter().map(|(_, port)| subscriber(*port, "baseline,hanging")));
     let port = free_port()?;
-    command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": functions }).to_string());
+    command.arg("gateway").env("SlimFaas__Store__Directory", "none");
+    command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": functions }).to_string());
     command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__DrainTimeoutSeconds", "0");
     let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
     gateway.wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;

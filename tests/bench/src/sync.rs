@@ -78,8 +78,9 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
             Proxy::Haproxy => start_proxy("haproxy", scratch.path(), |own| haproxy(scratch.path(), own, port, cores))?,
             Proxy::Gateway => start_gateway("gateway", scratch.path(), port, cores, &[])?,
             Proxy::GatewayLimited => {
-                let functions = r#"{"Functions":[{"Name":"bench","NumberParallelRequest":100000}]}"#.to_owned();
-                let limited = [("MOCK_KUBERNETES_FUNCTIONS", functions)];
+                let functions = r#"{"Functions":[{"Name":"bench","NumberParallelRequest":100000,
+                    "Annotations":{"SlimFaas/LimitSynchronousCalls":"true"}}]}"#;
+                let limited = [("MOCK_KUBERNETES_FUNCTIONS", functions.to_owned())];
                 start_gateway("gateway, limited", scratch.path(), port, cores, &limited)?
             }
             Proxy::GatewayTraces1 => {
@@ -233,7 +234,8 @@ fn traces(share: &str, function: u16) -> [(&'static str, String); 3] {
 /// A gateway on `port` with the function `bench`.
 pub(crate) fn gateway_settings(command: &mut Command, port: u16, function: u16, cores: usize) {
     let functions = r#"{"Functions":[{"Name":"bench"}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
-    command.arg("gateway").env("MOCK_KUBERNETES_FUNCTIONS", functions);
+    command.arg("gateway").env("SlimFaas__Store__Directory", "none");
+    command.env("MOCK_KUBERNETES_FUNCTIONS", functions);
     command.env("BASE_FUNCTION_URL", format!("http://127.0.0.1:{function}"));
     command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__TrafficThreads", cores.to_string());
 }

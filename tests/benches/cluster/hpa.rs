@@ -5,7 +5,7 @@ use chrono::{DateTime, Utc};
 use slimfaas_tests::report;
 
 use super::autoscalers::{
-    CONCURRENCY_LIMIT, Change, Phase, SCALE, calls, changes, deploy, example, install, runtime, summary,
+    CONCURRENCY_LIMIT, Change, LIMIT_CALLS, Phase, SCALE, calls, changes, deploy, example, install, runtime, summary,
 };
 use super::cluster::{TIMEOUT, wait};
 use super::functions::FUNCTION;
@@ -24,8 +24,8 @@ fn compare_with_hpa(load: &str, phases: &[Phase]) -> Result<()> {
     report::line(
         "| load | scaled by | calls that waited over 1 s | refused | 99th percentile | pod-seconds | changes |",
     );
-    let by_demand: &[_] = &[FUNCTION, CONCURRENCY_LIMIT, ("SlimFaas/ReplicasMin", "1"), SCALE];
-    for (name, scaled_by, annotations) in [("demand", "SlimFaas", by_demand), ("cpu", "HPA", &by_demand[..3])] {
+    let by_demand: &[_] = &[FUNCTION, CONCURRENCY_LIMIT, LIMIT_CALLS, ("SlimFaas/ReplicasMin", "1"), SCALE];
+    for (name, scaled_by, annotations) in [("demand", "SlimFaas", by_demand), ("cpu", "HPA", &by_demand[..4])] {
         deploy(&fixture, name, annotations)?;
         if scaled_by == "HPA" {
             fixture.apply(&example(&fixture, "fibonacci1", name)?)?;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use slimfaas_cluster::kube::{KubeCluster, KubeOptions};
-use slimfaas_config::url_template::UrlTemplate;
+use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::drain;
@@ -82,7 +82,7 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
         let options = KubeOptions {
             namespace: NAMESPACE.to_owned(),
             other_namespaces: Vec::new(),
-            template: UrlTemplate::parse("http://{pod_ip}:{pod_port}")?,
+            templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None)?,
             pod_name: "slimfaas-0".to_owned(),
             peer_port: 1,
             shares_key: false,

@@ -15,7 +15,7 @@ pub fn check(input: &[u8]) -> Option<()> {
     let mut reading = path.clone();
     for _ in 0..4 {
         for resolved in [resolve(&reading, &['/']), resolve(&reading, &['/', '\\'])] {
-            if resolved.first().is_some_and(|name| name.eq_ignore_ascii_case("admin")) {
+            if resolved.first().is_some_and(|name| name.to_ascii_lowercase().starts_with("admin")) {
                 assert!(request.may_be_below(&private), "{path} is {resolved:?} to some server");
             }
             if request.is_below(&public) {

@@ -158,7 +158,8 @@ impl State {
         self.created += 1;
         let (queued_ms, started_ms, ttl_ms) = (run.queued_ms, run.started_ms, u64::from(run.spec.ttl_seconds) * 1000);
         let held = Some(self.created.to_string().into());
-        let seen = SeenRun { job, state: RunState::Pending, queued_ms, started_ms, ttl_ms, is_leaving: false, held };
+        let state = RunState::Pending;
+        let seen = SeenRun { job, state, failure: None, queued_ms, started_ms, ttl_ms, is_leaving: false, held };
         let next = if !self.is_healthy && self.rng.chance(0.02) { Next::Vanishes } else { Next::Nothing };
         let at_ms = self.now_ms + self.rng.within(1..=100);
         self.runs.insert(id, Run { seen, next, at_ms });

@@ -1,7 +1,7 @@
 //! Concurrency limits across several gateways on a simulated network: packets are delayed and lost, gateways are
 //! partitioned, killed, removed and added. The tables, slots and `concurrency_limit` are the production code.
 //!
-//! Nothing in `concurrency_limit` depends on a clock, so a paused gateway is equivalent to one with delayed packets.
+//! Short random faults come first. Then a link, and finally a gateway, fail for longer than any timeout of that code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -9,17 +9,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use slimfaas_gateway::concurrency_limit::{ConcurrencyLimiter, PermitRpc, PermitTransport};
-use slimfaas_model::address::Address;
+use slimfaas_gateway::concurrency_limit::{ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport};
+use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::Peer;
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
-use slimfaas_proxy::slot;
+use slimfaas_proxy::slot::{self, SlotUse};
 use slimfaas_runtime::clock::Tick;
 use slimfaas_runtime::drain;
+use slimfaas_runtime::workers::wait_or_pending;
 use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::watch;
@@ -36,19 +37,26 @@ const CALLERS: usize = 4;
 const CALM: Duration = Duration::from_secs(15);
 /// Time for the permits of idle functions to return to their owners.
 const QUIET: Duration = Duration::from_secs(5);
+/// Time in which a gateway must serve each function during a lasting fault.
+const WINDOW: Duration = Duration::from_secs(10);
+/// Maximum delay between two calls of a caller under heavy load, in milliseconds.
+const HEAVY: u64 = 20;
+/// The same under light load, which keeps long phases cheap.
+const LIGHT: u64 = 2000;
 
 struct Function {
     name: &'static str,
     limit: Option<u32>,
     limit_of_pod: Option<u32>,
     pods: usize,
+    kind: SlotUse,
 }
 
 const FUNCTIONS: [Function; 4] = [
-    Function { name: "one", limit: Some(1), limit_of_pod: None, pods: 1 },
-    Function { name: "five", limit: Some(5), limit_of_pod: None, pods: 2 },
-    Function { name: "pods", limit: None, limit_of_pod: Some(2), pods: 2 },
-    Function { name: "both", limit: Some(3), limit_of_pod: Some(1), pods: 4 },
+    Function { name: "one", limit: Some(1), limit_of_pod: None, pods: 1, kind: SlotUse::Synchronous },
+    Function { name: "five", limit: Some(5), limit_of_pod: None, pods: 2, kind: SlotUse::Synchronous },
+    Function { name: "pods", limit: None, limit_of_pod: Some(2), pods: 2, kind: SlotUse::Asynchronous },
+    Function { name: "both", limit: Some(3), limit_of_pod: Some(1), pods: 4, kind: SlotUse::Synchronous },
 ];
 
 impl Function {
@@ -59,12 +67,16 @@ impl Function {
     fn report(&self) -> FunctionReport {
         let pod = |number: usize| Pod {
             name: format!("{}-{number}", self.name).into(),
-            address: Some(Address::Host("pod".into(), 80)),
-            base_path: None,
+            url: Some(BaseUrl::http(Address::Host("pod".into(), 80))),
+            direct_url: None,
             state: PodState::Ready,
             message: None,
         };
-        let concurrency = ConcurrencyLimits { per_function: self.limit, per_pod: self.limit_of_pod };
+        let concurrency = ConcurrencyLimits {
+            per_function: self.limit,
+            per_pod: self.limit_of_pod,
+            includes_synchronous: self.kind == SlotUse::Synchronous,
+        };
         FunctionReport {
             id: self.id(),
             kind: WorkloadKind::Deployment,
@@ -83,6 +95,14 @@ struct World {
     services: Mutex<BTreeMap<Arc<str>, Arc<dyn PeerService>>>,
     /// Gateways that are partitioned from all others.
     cut: Mutex<BTreeSet<Arc<str>>>,
+    /// Links that drop all packets, as sender and receiver.
+    cut_links: Mutex<Vec<(Arc<str>, Arc<str>)>>,
+    /// The gateway whose tasks do not run.
+    paused: watch::Sender<Option<usize>>,
+    /// [`HEAVY`] or [`LIGHT`].
+    load: AtomicU64,
+    /// Gateways and functions with a call in the current [`WINDOW`].
+    progress: Mutex<BTreeSet<(usize, &'static str)>>,
     /// Packet loss in percent.
     lost: AtomicU64,
     /// Calls in flight to a function or pod, and the most so far.
@@ -105,7 +125,31 @@ impl World {
     async fn carry(&self, from: &str, to: &str) -> bool {
         self.pass(if self.rng.chance(0.02) { 300 } else { 1 }).await;
         let is_cut = lock(&self.cut).iter().any(|cut| (**cut == *from) != (**cut == *to));
+        let is_cut = is_cut || lock(&self.cut_links).iter().any(|link| (&*link.0, &*link.1) == (from, to));
         !is_cut && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
+    }
+
+    /// Runs `task`, but does not poll it while `gateway` is paused.
+    async fn unless_paused<T>(&self, gateway: usize, task: impl Future<Output = T>) -> T {
+        let (mut task, mut paused) = (Box::pin(task), self.paused.subscribe());
+        loop {
+            wait_or_pending(&mut paused, |paused| *paused != Some(gateway)).await;
+            tokio::select! {
+                biased; // a pause takes effect at once
+                () = wait_or_pending(&mut paused, |paused| *paused == Some(gateway)) => {}
+                output = &mut task => return output,
+            }
+        }
+    }
+
+    /// Checks that each of `gateways` serves each function within the next [`WINDOW`].
+    async fn check_progress(&self, gateways: &[usize]) -> Result<()> {
+        lock(&self.progress).clear();
+        tokio::time::sleep(WINDOW).await;
+        let all = gateways.iter().flat_map(|gateway| FUNCTIONS.map(|function| (*gateway, function.name)));
+        let starved: Vec<_> = all.filter(|pair| !lock(&self.progress).contains(pair)).collect();
+        ensure!(starved.is_empty(), "gateways and functions without a call for {WINDOW:?}: {starved:?}");
+        Ok(())
     }
 
     fn begin(self: &Arc<Self>, of: &str, limit: Option<u32>) -> InFlight {
@@ -177,10 +221,10 @@ impl Gateway {
         lock(&world.services).insert(Arc::clone(&name), concurrency_limit.service());
         let (drain, watch) = drain::channel();
         let (mut limiter, mut callers) = (JoinSet::new(), JoinSet::new());
-        let membership = membership.subscribe();
+        let (membership, host) = (membership.subscribe(), Arc::clone(world));
         limiter.spawn(async move {
             let listed = watch::Sender::new(true);
-            concurrency_limit.run(membership, listed.subscribe(), watch).await;
+            host.unless_paused(number, concurrency_limit.run(membership, listed.subscribe(), watch)).await;
         });
         for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
             callers.spawn(call(Arc::clone(world), Arc::clone(&table), function, number));
@@ -198,14 +242,16 @@ impl Drop for Gateway {
 /// Calls one function again and again.
 async fn call(world: Arc<World>, table: Arc<Table>, function: &Function, gateway: usize) {
     loop {
-        world.pass(20).await;
+        world.pass(world.load.load(Ordering::Relaxed)).await;
         let found = table.view().function(&function.id()).cloned().expect("it is never removed");
-        let slot = slot::acquire(&table, &found, Tick::NEVER, u32::MAX, CALM * 10).await;
+        let slot = slot::acquire(&table, &found, function.kind, Tick::NEVER, u32::MAX, CALM * 10);
+        let slot = world.unless_paused(gateway, slot).await;
         let slot = slot.ok().flatten().expect("a permit within the time of the simulation");
         // Declared after the slot, so dropped before it.
         let _in_flight =
             (world.begin(function.name, function.limit), world.begin(&slot.endpoint.pod, function.limit_of_pod));
         world.pass(10).await;
+        lock(&world.progress).insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -226,6 +272,10 @@ async fn simulate(rng: SharedRng) -> Result<()> {
         rng,
         services: Mutex::default(),
         cut: Mutex::default(),
+        cut_links: Mutex::default(),
+        paused: watch::Sender::default(),
+        load: AtomicU64::new(HEAVY),
+        progress: Mutex::default(),
         lost: AtomicU64::new(0),
         calls: Mutex::default(),
         excesses: Mutex::default(),
@@ -261,7 +311,56 @@ async fn simulate(rng: SharedRng) -> Result<()> {
     }
     world.lost.store(0, Ordering::Relaxed);
     lock(&world.cut).clear();
+    world.load.store(LIGHT, Ordering::Relaxed);
     tokio::time::sleep(CALM).await;
+    let restart = |number: usize| {
+        gateways[number] = None;
+        gateways[number] = start(number);
+    };
+    let survived = lasting_faults(&world, restart).await;
+    survived.map_err(|error| anyhow!("{error:#}\n{}", describe(&gateways)))?;
+    check_recovery(&world, gateways).await
+}
+
+/// Cuts a link for two minutes, and then isolates or pauses a gateway. Another one restarts during each fault.
+async fn lasting_faults(world: &World, mut restart: impl FnMut(usize)) -> Result<()> {
+    let first = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
+    let all @ [one, other, third] = [0, 1, 2].map(|step| (first + step) % GATEWAYS);
+    let (forth, back) = ((name(one), name(other)), (name(other), name(one)));
+    let links = match world.rng.within(0..=2) {
+        0 => vec![forth],
+        1 => vec![back],
+        _ => vec![forth, back],
+    };
+    lock(&world.cut_links).clone_from(&links);
+    for window in 0..12 {
+        if window == 8 {
+            restart(usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?);
+        }
+        world.load.store(if window == 7 { HEAVY } else { LIGHT }, Ordering::Relaxed);
+        world.check_progress(&all).await.with_context(|| format!("window {window} without {links:?}"))?;
+    }
+    lock(&world.cut_links).clear();
+    tokio::time::sleep(QUIET).await;
+
+    lock(&world.cut).insert(name(one));
+    world.paused.send_replace(world.rng.chance(0.5).then_some(one));
+    // The restarted gateway must not start the wait again.
+    tokio::time::sleep(LOST_AFTER - QUIET).await;
+    restart(other);
+    tokio::time::sleep(2 * QUIET).await;
+    world.check_progress(&[other, third]).await.with_context(|| format!("without gateway {one}"))?;
+    // The peers are using all permits when the gateway returns.
+    world.load.store(HEAVY, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_millis(LIGHT)).await;
+    lock(&world.cut).clear();
+    world.paused.send_replace(None);
+    tokio::time::sleep(QUIET).await;
+    Ok(())
+}
+
+/// Checks that the limits have held and were reached, that all gateways serve, and that idle permits return.
+async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Result<()> {
     let served = || world.served.each_ref().map(|served| served.load(Ordering::Relaxed));
     let before = served();
     tokio::time::sleep(Duration::from_secs(1)).await;

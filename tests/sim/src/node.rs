@@ -295,10 +295,10 @@ impl Process {
         let limits =
             JobLimits { request_bytes: 1000, waiting_per_job: 20, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
-        let (store, spec_bytes) = (self.store.clone(), u64::MAX);
-        let handle = Jobs { store, definitions, runner, limits, spec_bytes, stats: Arc::default(), tracer: None };
+        let (store, spec_bytes, stats) = (self.store.clone(), u64::MAX, Arc::default());
         let (table, cluster) = (Arc::clone(&self.table), Arc::<Runner>::clone(&self.runner));
-        jobs::worker::JobsWorker::new(handle, table, cluster, Arc::new(NeverSleeps))
+        let handle = Jobs { store, definitions, runner, table, cluster, limits, spec_bytes, stats, tracer: None };
+        jobs::worker::JobsWorker::new(handle, Arc::new(NeverSleeps))
     }
 
     /// No simulated body is large enough for a file, so the directory is never created.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::Rng;
-use slimfaas_model::address::Address;
+use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::request::{PayloadHead, QueuedBody};
@@ -214,12 +214,12 @@ pub fn id(name: &str) -> FunctionId {
 pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
     let pod = |number: u64| Pod {
         name: format!("{name}-{number}").into(),
-        address: Some(Address::Host(format!("{name}-{number}").into(), 80)),
-        base_path: None,
+        url: Some(BaseUrl::http(Address::Host(format!("{name}-{number}").into(), 80))),
+        direct_url: None,
         state: PodState::Ready,
         message: None,
     };
-    let concurrency = ConcurrencyLimits { per_function: None, per_pod: Some(per_pod) };
+    let concurrency = ConcurrencyLimits { per_pod: Some(per_pod), ..ConcurrencyLimits::default() };
     FunctionReport {
         id: id(name),
         kind: WorkloadKind::Deployment,

@@ -68,6 +68,38 @@ fn unknown_and_private_targets_get_an_empty_404() -> Result<()> {
     Ok(())
 }
 
+/// The routes that pass a path and headers on to the function `open`.
+const ROUTES: [&str; 3] = ["/function/open", "/async-function/open", "/publish-event/reload"];
+
+#[test]
+fn a_private_rule_covers_every_path_that_starts_with_its_text() -> Result<()> {
+    let fixture = Fixture::start()?;
+    for route in ROUTES {
+        for path in ["/admin.json", "/admin2", "/Administrator/x", "/adm%69n-x"] {
+            assert_eq!(fixture.exact("POST", &format!("{route}{path}"))?, NOT_FOUND, "{route}{path}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn only_reserved_headers_are_removed() -> Result<()> {
+    let fixture = Fixture::start()?;
+    for route in ROUTES {
+        // A reserved header takes the request off the fast path.
+        for reserved in ["", "X-SlimFaas-Job: forged\r\nSlimFaas_Try_Number: forged\r\n"] {
+            fixture.backend.forget();
+            let headers = format!("X-SlimFaas-Benchmark-Run-Id: 7\r\nSlimFaas-Tenant: a\r\n{reserved}");
+            fixture.send("POST", &format!("{route}/x"), &headers, "body")?;
+            let got = fixture.backend.wait_for_requests(1)?.remove(0);
+            let kept = (got.header("x-slimfaas-benchmark-run-id"), got.header("slimfaas-tenant"));
+            assert_eq!(kept, (Some("7"), Some("a")), "{route}: {}", got.head);
+            assert!(!got.head.contains("forged"), "{route}: {}", got.head);
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn a_function_that_cannot_be_reached_is_a_503() -> Result<()> {
     let gateway = Fixed::at(loopback(claim_ports(1)?)).start()?;

@@ -31,7 +31,7 @@ impl Fixture {
         let token = store.path().join("token");
         std::fs::write(&token, TOKEN)?;
         let url = format!("http://{}", backend.address);
-        let once = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": []},
+        let once = json!({"DefaultAsync": {"HttpTimeout": 50, "TimeoutRetries": []},
                           "DefaultPublish": {"HttpTimeout": 5, "TimeoutRetries": []}});
         let open = json!({
             "SlimFaas/PathsStartWithVisibility": "Private:/admin",

@@ -172,14 +172,15 @@ fn reports_the_state_of_all_jobs() -> Result<()> {
     let fixture = Fixture::start()?;
     fixture.send("POST", "/job/open", "{}")?;
     fixture.wait_running()?;
+    assert_eq!(fixture.send("POST", "/job/open", "{}")?.status, 202);
     let body = r#"{"Schedule": "30 2 * * *", "TimeZone": "Europe/Paris", "Image": "repo/open:3"}"#;
     assert_eq!(fixture.send_as_admin("POST", "/job-schedules/open", body)?.status, 201);
-    let closed = r#"{"Name":"closed","Visibility":"Private","Image":"","ImagesWhitelist":[],"NumberParallelJob":1,"Resources":{},"DependsOn":[],"Schedules":[],"RunningJobs":[]}"#;
+    let closed = r#"{"Name":"closed","Visibility":"Private","Image":"","ImagesWhitelist":[],"NumberParallelJob":1,"Resources":{},"DependsOn":[],"Schedules":[],"RunningJobs":[],"QueueLength":0}"#;
     let yearly = r#"{"Id":"<id>","Schedule":"0 4 1 1 *","Image":"","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
     let daily = r#"{"Id":"<id>","Schedule":"30 2 * * *","TimeZone":"Europe/Paris","Image":"repo/open:3","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
     let running = r#"{"Name":"open-slimfaas-job-<run>","Status":"Running","ElementId":"<id>","InQueueTimestamp":<ticks>,"StartTimestamp":<ticks>}"#;
     let open = format!(
-        r#"{{"Name":"open","Visibility":"Public","Image":"","ImagesWhitelist":["repo/open:*"],"NumberParallelJob":1,"Resources":{{}},"DependsOn":[],"Schedules":[{yearly},{daily}],"RunningJobs":[{running}]}}"#
+        r#"{{"Name":"open","Visibility":"Public","Image":"","ImagesWhitelist":["repo/open:*"],"NumberParallelJob":1,"Resources":{{}},"DependsOn":[],"Schedules":[{yearly},{daily}],"RunningJobs":[{running}],"QueueLength":1}}"#
     );
     for path in ["/jobs/status", "/status-jobs"] {
         let answer = fixture.send("GET", path, "")?;

@@ -1,5 +1,5 @@
-//! Queue administration below `/async-functions`. SlimFaas (.NET) has neither these routes nor dead letters, but their
-//! clients need the same stability.
+//! Queue administration below `/async-functions`. SlimFaas (.NET) does not have these routes, but their clients need
+//! the same stability.
 
 use anyhow::Result;
 use serde_json::{Value, json};

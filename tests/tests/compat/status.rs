@@ -63,6 +63,6 @@ fn stream_begins_with_the_dotnet_state() -> Result<()> {
         (&"open".into(), &1.into(), &"Running".into())
     );
     assert_eq!(open["SubscribeEvents"][1], serde_json::json!({ "Name": "secret", "Visibility": 1 }));
-    assert_eq!(open["Retry"]["DefaultAsync"]["HttpTimeout"], 5);
+    assert_eq!(open["Retry"]["DefaultAsync"]["HttpTimeout"], 50);
     Ok(())
 }

@@ -99,6 +99,7 @@ impl Cluster {
         function: SocketAddr,
         dir: &Path,
         slots: usize,
+        limits_synchronous: bool,
     ) -> Result<Self> {
         let key = dir.join("key");
         std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
@@ -108,6 +109,7 @@ impl Cluster {
         let calls = json!({"HttpTimeout": 20, "TimeoutRetries": [1, 1, 1, 1, 1, 1, 1, 1], "HttpStatusRetries": [500]});
         let annotations = json!({
             "SlimFaas/NumberParallelRequest": slots.to_string(),
+            "SlimFaas/LimitSynchronousCalls": limits_synchronous.to_string(),
             "SlimFaas/Configuration": json!({"DefaultAsync": calls}).to_string(),
         });
         let functions =

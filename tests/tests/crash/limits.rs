@@ -1,5 +1,5 @@
 //! A concurrency limit holds across all gateways, for synchronous and asynchronous calls together, while gateways are
-//! killed.
+//! killed or links are cut.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use slimfaas_tests::random::Random;
 use slimfaas_tests::report::line;
+use slimfaas_tests::require::skip_or_fail;
 
 use super::client::{Connection, header};
 use super::cluster::{Cluster, NODES, on_loopback, poll};
-use super::scenario::{PROGRESS_TIMEOUT, SEED, seconds};
+use super::namespaces::{Namespaces, unavailable_reason};
+use super::scenario::{PROGRESS_TIMEOUT, SEED, SUITE, seconds};
 
 const LIMIT: usize = 5;
 const CALLERS: usize = 200;
@@ -31,8 +33,8 @@ struct Counter {
 }
 
 impl Counter {
-    fn start() -> Result<(SocketAddr, Arc<Self>)> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
+    fn start(address: SocketAddr) -> Result<(SocketAddr, Arc<Self>)> {
+        let listener = TcpListener::bind(address)?;
         let (address, counter) = (listener.local_addr()?, Arc::new(Self::default()));
         let counts = Arc::clone(&counter);
         std::thread::spawn(move || {
@@ -112,15 +114,20 @@ fn call(nodes: &[SocketAddr], number: usize, stop: &AtomicBool) -> usize {
     answered
 }
 
-#[test]
-fn function_never_has_more_calls_than_its_limit() -> Result<()> {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash/limits");
+fn empty_directory(name: &str) -> Result<PathBuf> {
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash").join(name);
     match std::fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
         _ => std::fs::create_dir_all(&dir)?,
     }
-    let (function, counter) = Counter::start()?;
-    let mut cluster = Cluster::new(&on_loopback()?, function, &dir, LIMIT)?;
+    Ok(dir)
+}
+
+#[test]
+fn function_never_has_more_calls_than_its_limit() -> Result<()> {
+    let dir = empty_directory("limits")?;
+    let (function, counter) = Counter::start(([127, 0, 0, 1], 0).into())?;
+    let mut cluster = Cluster::new(&on_loopback()?, function, &dir, LIMIT, true)?;
     cluster.start_all()?;
     let mut random = Random::from_environment(SEED)?;
     line(format_args!("crash/limits: seed {}", random.seed));
@@ -165,4 +172,60 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
     ensure!(most == LIMIT, "the function had {most} calls at once; its limit is {LIMIT}");
     drop(cluster);
     std::fs::remove_dir_all(&dir).context("cannot remove the stores")
+}
+
+#[test]
+fn all_gateways_serve_a_limit_of_one_while_a_link_is_cut() -> Result<()> {
+    if let Some(reason) = unavailable_reason() {
+        skip_or_fail(SUITE, "all_gateways_serve_a_limit_of_one_while_a_link_is_cut", reason);
+        return Ok(());
+    }
+    // Entering a namespace affects the calling thread, so the harness's thread must not do it.
+    std::thread::spawn(cut_each_link).join().expect("errors are returned")
+}
+
+/// Cuts each link for a third of the scenario. The first is the leader's, and the last fails in one direction only.
+fn cut_each_link() -> Result<()> {
+    let (dir, namespaces) = (empty_directory("limits-cut")?, Namespaces::new()?);
+    namespaces.enter()?;
+    let (function, counter) = Counter::start(Namespaces::function())?;
+    let mut cluster = Cluster::new(&namespaces.node_addresses(), function, &dir, 1, true)?;
+    for (number, node) in cluster.nodes.iter_mut().enumerate() {
+        node.prefix = namespaces.prefix(number);
+    }
+    cluster.start_all()?;
+    let (leader, nodes, duration) = (cluster.leader()?, cluster.addresses(), seconds()? / 3);
+    for step in 0..NODES {
+        let (one, other) = ((leader + step) % NODES, (leader + step + 1) % NODES);
+        namespaces.drop_packets(one, other)?;
+        if step < NODES - 1 {
+            namespaces.drop_packets(other, one)?;
+        }
+        let (began, mut rounds) = (Instant::now(), 0);
+        while rounds < 10 || began.elapsed() < duration {
+            call_all(&nodes).with_context(|| format!("link {one}-{other}, round {rounds}; see {}", dir.display()))?;
+            rounds += 1;
+        }
+        let most = counter.most.load(Ordering::SeqCst);
+        ensure!(most == 1, "the function had {most} calls at once while link {one}-{other} was cut");
+        line(format_args!("crash/limits: link {one}-{other} cut for {duration:?}: {rounds} calls on each node"));
+        namespaces.heal()?;
+    }
+    drop(cluster);
+    std::fs::remove_dir_all(&dir).context("cannot remove the stores")
+}
+
+/// Calls the function on all nodes at once; each call must succeed.
+fn call_all(nodes: &[SocketAddr]) -> Result<()> {
+    let mut connections = Vec::new();
+    for node in nodes {
+        let mut connection = Connection::open_within(*node, PROGRESS_TIMEOUT)?;
+        connection.send("GET /function/f/ HTTP/1.1\r\nHost: f\r\n\r\n")?;
+        connections.push(connection);
+    }
+    for (node, mut connection) in connections.into_iter().enumerate() {
+        let answer = connection.answer()?;
+        ensure!(answer.status == 200, "node-{node} answered {}: {}", answer.status, answer.text());
+    }
+    Ok(())
 }

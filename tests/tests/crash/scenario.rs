@@ -68,7 +68,7 @@ impl Scenario {
         }
         let history = Arc::new(History::new());
         let sink = Sink::start(function, &history)?;
-        let cluster = Cluster::new(node_addresses, sink.address, &dir, SLOTS)?;
+        let cluster = Cluster::new(node_addresses, sink.address, &dir, SLOTS, false)?;
         let random = Random::from_environment(SEED)?;
         line(format_args!("crash/{name}: seed {}", random.seed));
         let client_timeout = CLIENT_TIMEOUT;

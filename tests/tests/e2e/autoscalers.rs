@@ -26,6 +26,7 @@ const CALL_TIME: Duration = Duration::from_millis(100);
 /// of the limit, which is the best target for a HorizontalPodAutoscaler.
 const CPU_REQUEST: u32 = 65;
 pub(super) const CONCURRENCY_LIMIT: (&str, &str) = ("SlimFaas/NumberParallelRequestPerPod", "2");
+pub(super) const LIMIT_CALLS: (&str, &str) = ("SlimFaas/LimitSynchronousCalls", "true");
 pub(super) const SCALE: (&str, &str) = ("SlimFaas/Scale", r#"{"ReplicaMax": 10}"#);
 
 /// Load phase: requests per second, and duration in seconds.

@@ -37,7 +37,7 @@ fn misconfigured_functions_work_and_get_events() -> Result<()> {
         "Deployment",
         "portless",
         reason,
-        "no container of the pod declares a port; used instead: 8080",
+        "neither a Service nor a container declares the application's port; used instead: 8080",
     )?;
     fixture.wait_event(
         "Deployment",

@@ -70,25 +70,25 @@ impl Fixture {
             Install { agents_cgroup: Some(_), .. } => ClusterAccess::Agents,
             _ => ClusterAccess::Shared,
         };
-        let Some(mut fixture) = Self::empty(test, access)? else { return Ok(None) };
+        Self::empty(test, access)?.map(|fixture| fixture.with_gateway(install)).transpose()
+    }
+
+    /// Installs a gateway into the namespace and waits until its Service works.
+    pub(super) fn with_gateway(mut self, install: &Install<'_>) -> Result<Self> {
         if install.agents_cgroup.is_some() {
             let secrets = json!({"salt": SALT, "current": TAG_KEY});
             let name = json!({"name": "slimfaas-identity"});
             let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": name, "stringData": secrets});
-            fixture.cluster.apply(&fixture.namespace, &secret.to_string())?;
+            self.cluster.apply(&self.namespace, &secret.to_string())?;
         }
-        let manifests = fixture.render(install)?;
-        fixture.cluster.apply(&fixture.namespace, &manifests)?;
-        let service = fixture.get("service", "slimfaas")?;
+        let manifests = self.render(install)?;
+        self.cluster.apply(&self.namespace, &manifests)?;
+        let service = self.get("service", "slimfaas")?;
         let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
-        fixture.address = SocketAddr::new(ip.parse()?, 5000);
-        fixture.wait_ready("slimfaas", install.replicas)?;
-        wait(
-            "kube-proxy routes to the gateway",
-            TIMEOUT,
-            || Ok((fixture.call("/ready")?.status == 200).then_some(())),
-        )?;
-        Ok(Some(fixture))
+        self.address = SocketAddr::new(ip.parse()?, 5000);
+        self.wait_ready("slimfaas", install.replicas)?;
+        wait("kube-proxy routes to the gateway", TIMEOUT, || Ok((self.call("/ready")?.status == 200).then_some(())))?;
+        Ok(self)
     }
 
     /// Renders the manifests of `deploy/` with the test's settings.

@@ -5,7 +5,8 @@ use chrono::{TimeDelta, Utc};
 use slimfaas_tests::report;
 
 use super::autoscalers::{
-    CONCURRENCY_LIMIT, Change, GATEWAY, Phase, SCALE, calls, changes, deploy, example, install, runtime, summary,
+    CONCURRENCY_LIMIT, Change, GATEWAY, LIMIT_CALLS, Phase, SCALE, calls, changes, deploy, example, install, runtime,
+    summary,
 };
 use super::cluster::{TIMEOUT, wait};
 use super::functions::FUNCTION;
@@ -20,7 +21,7 @@ fn gateway_and_autoscalers_do_not_undo_each_others_changes() -> Result<()> {
     let functions = [("fibonacci1", "the HorizontalPodAutoscaler"), ("fibonacci3", "KEDA's HorizontalPodAutoscaler")];
     for (name, autoscaler) in functions {
         let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "45");
-        deploy(&fixture, name, &[FUNCTION, CONCURRENCY_LIMIT, SCALE, idle])?;
+        deploy(&fixture, name, &[FUNCTION, CONCURRENCY_LIMIT, LIMIT_CALLS, SCALE, idle])?;
         fixture.apply(&example(&fixture, name, name)?)?;
         wait(&format!("{autoscaler} is known"), TIMEOUT, || {
             let status = fixture.status(name)?;

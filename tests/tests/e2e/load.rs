@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use slimfaas_tests::http1::{Answer, Connection};
 
-/// Number of clients, each with one connection.
+/// Default number of clients, each with one connection.
 pub(super) const CLIENTS: u32 = 20;
 
 /// A load that goes on until it is stopped.
@@ -17,6 +17,7 @@ pub(super) struct Load {
     address: SocketAddr,
     path: &'static str,
     per_second: u32,
+    clients: u32,
     over: AtomicBool,
     failures: Mutex<Vec<String>>,
 }
@@ -31,7 +32,12 @@ pub(super) struct Outcome {
 
 impl Load {
     pub(super) fn new(address: SocketAddr, path: &'static str, per_second: u32) -> Self {
-        Self { address, path, per_second, over: AtomicBool::new(false), failures: Mutex::default() }
+        Self { address, path, per_second, clients: CLIENTS, over: AtomicBool::new(false), failures: Mutex::default() }
+    }
+
+    /// Sets the number of clients, which bounds the backlog that an overloaded function can have.
+    pub(super) fn with_clients(self, clients: u32) -> Self {
+        Self { clients, ..self }
     }
 
     /// Starts the clients.
@@ -39,7 +45,7 @@ impl Load {
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
     ) -> Vec<ScopedJoinHandle<'scope, (u64, Duration)>> {
-        (0..CLIENTS).map(|number| scope.spawn(move || self.client(number))).collect()
+        (0..self.clients).map(|number| scope.spawn(move || self.client(number))).collect()
     }
 
     pub(super) fn stop(&self, clients: Vec<ScopedJoinHandle<'_, (u64, Duration)>>) -> Result<Outcome> {
@@ -55,9 +61,9 @@ impl Load {
     }
 
     fn client(&self, number: u32) -> (u64, Duration) {
-        let period = Duration::from_secs(1) * CLIENTS / self.per_second;
+        let period = Duration::from_secs(1) * self.clients / self.per_second;
         let began = Instant::now();
-        let mut next = began + period * number / CLIENTS;
+        let mut next = began + period * number / self.clients;
         let (mut requests, mut slowest) = (0, Duration::ZERO);
         let mut kept = None;
         while !self.over.load(Ordering::SeqCst) {

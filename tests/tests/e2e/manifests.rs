@@ -161,13 +161,44 @@ fn a_release_starts_and_its_upgrades_keep_the_peer_key() -> Result<()> {
         let secret = namespaces.cluster.get(own, "secret", "slimfaas-peer")?;
         secret["data"]["key"].as_str().map(str::to_owned).context("the Secret has no key")
     };
-    let images = "image.tag=dev,image.pullPolicy=Never";
-    renderer.install(own, &[images])?;
+    // The ids are like those that OpenShift assigns.
+    let values = "image.tag=dev,image.pullPolicy=Never,podSecurityContext.runAsUser=1000810000,\
+        podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=1000810000";
+    renderer.install(own, &[values])?;
     let first = wait("the gateway creates the key", TIMEOUT, || key().map(Some))?;
-    renderer.install(own, &[images, "replicas=2"])?;
+    renderer.install(own, &[values, "replicas=2"])?;
     assert_eq!(key()?, first);
     wait("two gateways of the release are ready", TIMEOUT, || {
         let set = namespaces.cluster.get(own, "statefulset", "slimfaas")?;
         Ok((set["status"]["readyReplicas"] == 2).then_some(()))
     })
+}
+
+#[test]
+fn helm_3_and_4_upgrade_a_release_that_was_scaled_by_hand() -> Result<()> {
+    let Some((namespaces, helm4)) = Namespaces::create("helm")? else { return Ok(()) };
+    let Ok(helm3) = helm4.with_helm_3().inspect_err(|error| skip_or_fail("e2e", "helm", error)) else { return Ok(()) };
+    // No node matches, so no pod starts and no volume is used.
+    let values = ["nodeSelector.absent=label,persistence.storageClass=absent"];
+    let Namespaces { cluster, own, functions } = &namespaces;
+    let scale = |name: &str| cluster.kubectl(&["scale", "--namespace", name, "statefulset/slimfaas", "--replicas=0"]);
+    let replicas = |name: &str| cluster.get(name, "statefulset", "slimfaas").map(|set| set["spec"]["replicas"].clone());
+
+    // Helm 4 keeps client-side apply for a release of Helm 3.
+    helm3.install(own, &values)?;
+    for version in [&helm3, &helm4] {
+        scale(own)?;
+        version.install(own, &values)?;
+        assert_eq!(replicas(own)?, 1, "{version:?}");
+    }
+
+    // With server-side apply, both documented remedies for the conflict work.
+    helm4.install(functions, &values)?;
+    scale(functions)?;
+    helm4.helm(&["upgrade", "slimfaas", "--force-conflicts", "--namespace", functions], &values)?;
+    assert_eq!(replicas(functions)?, 1);
+    scale(functions)?;
+    helm4.install(functions, &[values[0], "replicas=null"])?;
+    assert_eq!(replicas(functions)?, 0);
+    Ok(())
 }

@@ -15,7 +15,10 @@ type Permissions = BTreeSet<(String, String, String)>;
 
 #[test]
 fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
-    let Some(fixture) = Fixture::install("permissions", &Install::default())? else { return Ok(()) };
+    let jobs = r#"{"Configurations": {"report":
+        {"Image": "slimfaas:dev", "Visibility": "Public", "TtlSecondsAfterFinished": 10}}}"#;
+    let install = Install { env: &[("SLIMFAAS_JOBS_CONFIGURATION", jobs)], ..Install::default() };
+    let Some(fixture) = Fixture::install("permissions", &install)? else { return Ok(()) };
     let Some(log) = audit_log() else {
         skip_or_fail("e2e", "permissions", format_args!("{AUDIT_LOG} is not set"));
         return Ok(());
@@ -35,9 +38,7 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
         }
     }
     // A run is created, listed, read and deleted.
-    let job = super::jobs::Definition { ttl: 10, ..super::jobs::Definition::default() };
-    fixture.apply(&job.yaml())?;
-    let id = super::jobs::run(&fixture, "report", "{}")?;
+    let id = super::jobs::run(&fixture, "report", r#"{"Args": ["example-job", "done"]}"#)?;
     super::jobs::wait_status(&fixture, "report", &id, "Succeeded")?;
     assert_eq!(fixture.call(&format!("/job/report/{id}/logs"))?.text(), "done\n");
     wait("the run is forgotten", TIMEOUT, || Ok(super::jobs::rows(&fixture, "report")?.is_empty().then_some(())))?;

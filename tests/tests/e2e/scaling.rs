@@ -19,13 +19,17 @@ const PER_SECOND: u32 = 100;
 fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
     let Some(fixture) = Fixture::install("demand", &Install::default())? else { return Ok(()) };
     // Three quarters of 100 requests a second take 20 ms: more than one of them at a time.
-    let annotations =
-        [FUNCTION, ("SlimFaas/Scale", r#"{"ReplicaMax": 4}"#), ("SlimFaas/NumberParallelRequestPerPod", "1")];
+    let annotations = [
+        FUNCTION,
+        ("SlimFaas/Scale", r#"{"ReplicaMax": 4}"#),
+        ("SlimFaas/NumberParallelRequestPerPod", "1"),
+        ("SlimFaas/LimitSynchronousCalls", "true"),
+    ];
     fixture
         .apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, "fibonacci", 1)?;
-    let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);
+    let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND).with_clients(200);
     let outcome = std::thread::scope(|scope| {
         let clients = load.start(scope);
         let checked = check_demand(&fixture);
@@ -61,9 +65,12 @@ fn check_demand(fixture: &Fixture) -> Result<()> {
     })?;
     fixture.kubectl(&["scale", "deployment/fibonacci", "--replicas=1"])?;
     fixture.wait_replicas("deployment", "fibonacci", 1, TIMEOUT)?;
+    wait("the gateway recommends more replicas", TIMEOUT, || {
+        let status = fixture.status("fibonacci")?;
+        Ok((status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1)).then_some(()))
+    })?;
     std::thread::sleep(Duration::from_secs(5));
-    let status = fixture.status("fibonacci")?;
-    ensure!(status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1), "{status}");
+    ensure!(fixture.replicas("deployment", "fibonacci")? == 1, "{}", fixture.status("fibonacci")?);
     Ok(())
 }
 

@@ -225,7 +225,11 @@ fn http2_requests_leave_descriptors_for_others() -> Result<()> {
 /// Starts a gateway whose function has one slot, and whose clients may stop reading for at most a second.
 fn one_slot(function: &Backend) -> Result<Gateway> {
     Fixed::new()
-        .function("f", format!("http://{}", function.address), &json!({ "SlimFaas/NumberParallelRequest": "1" }))
+        .function(
+            "f",
+            format!("http://{}", function.address),
+            &json!({ "SlimFaas/NumberParallelRequest": "1", "SlimFaas/LimitSynchronousCalls": "true" }),
+        )
         .set("SlimFaas__Limits__ResponseBytesPerSecond", "1MiB")
         .set("SlimFaas__Limits__ResponseRateGraceSeconds", 1)
         .start()

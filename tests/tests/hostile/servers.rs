@@ -36,7 +36,7 @@ const FILES: &[&str] = &[
     "/open/api/f",
     "/open/admin/f",
     "/admin/f",
-    "/admin/f",
+    "/admin.d/f",
     "/admin/open/f",
     "/api/f",
     "/api/admin/f",
@@ -55,7 +55,7 @@ const RULES: &[RuleSet] = &[
         name: "open",
         default: "Public",
         paths: "Private:/admin,Private:/api/admin",
-        is_private: |file| file.starts_with("/admin/") || file.starts_with("/api/admin/"),
+        is_private: |file| file.starts_with("/admin") || file.starts_with("/api/admin"),
     },
     RuleSet {
         name: "closed",

@@ -201,7 +201,11 @@ fn storm(connections: usize, lasts: Duration) -> Result<StormResults> {
     let url = format!("http://{address}");
     let gateway = Fixed::new()
         .function("f", &url, &json!({ "SlimFaas/SubscribeEvents": "e" }))
-        .function("few", &url, &json!({ "SlimFaas/NumberParallelRequest": "4" }))
+        .function(
+            "few",
+            &url,
+            &json!({ "SlimFaas/NumberParallelRequest": "4", "SlimFaas/LimitSynchronousCalls": "true" }),
+        )
         .set("SlimFaas__Store__Directory", scratch.path().display())
         .set("SlimFaas__Limits__Connections", CONNECTIONS)
         .set("SlimFaas__Limits__ConnectTimeoutSeconds", 60)

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, Reply, keep, ok};
 use super::client::{self, Answer, Connection, eventually, status_of};
@@ -191,6 +192,42 @@ fn never_ready(seconds: &str) -> Result<Gateway> {
          SlimFaas/Function: \"true\"\n      \
          SlimFaas/Configuration: '{{\"DefaultSync\":{{\"HttpTimeout\":{seconds}}}}}'\n"
     ))
+}
+
+#[test]
+fn rejects_calls_of_broken_functions_until_they_are_repaired() -> Result<()> {
+    let dir = Scratch::new("start-failed")?;
+    let (repaired, crashed) = (dir.path().join("repaired"), dir.path().join("crashed"));
+    let function = |name: &str, command: Value, depends_on: Option<&str>| {
+        let mut annotations = json!({"SlimFaas/Function": "true"});
+        if let Some(dependency) = depends_on {
+            annotations["SlimFaas/DependsOn"] = json!(dependency);
+        }
+        format!("  {name}: {}\n", json!({"command": command, "annotations": annotations}))
+    };
+    let serve_if =
+        |test: String| json!(["/bin/sh", "-c", format!("{test} && exec '${{SLIMFAAS_EXE}}' example-function")]);
+    let functions = [
+        function("missing", json!(["/no/such/program"]), None),
+        function("dependent", serve_if("true".to_owned()), Some("missing")),
+        function("crashing", serve_if(format!("test -e {repaired:?}")), None),
+        function("once", serve_if(format!("! /bin/mkdir {crashed:?}")), None),
+    ];
+    let gateway = Gateway::local(&functions.concat())?;
+    assert_eq!(gateway.get("/function/once/hello/x")?.status, 200, "one crash fails no call");
+    eventually("a queued request", LIMIT, || {
+        Ok((client::post(gateway.address, "/async-function/crashing/hello/x", b"")?.status == 202).then_some(()))
+    })?;
+    // The first call is already waiting when its function turns out to be broken.
+    for name in ["dependent", "missing", "crashing"] {
+        let detail = "the function cannot start: run `slimfaas why` for the reason";
+        check_problem(&gateway.get(format!("/function/{name}/hello/x"))?, 503, "start-failed", Some("10"), detail);
+    }
+    std::fs::write(repaired, "")?;
+    eventually("recovery", LIMIT, || Ok((gateway.get("/function/crashing/hello/x")?.status == 200).then_some(())))?;
+    gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)?;
+    assert_eq!(gateway.metric("slimfaas_async_attempts_total", &[])?, 1);
+    Ok(())
 }
 
 #[test]

@@ -273,3 +273,31 @@ fn three_nodes_run_each_run_once() -> Result<()> {
     assert_eq!(serde_json::from_slice::<Vec<Value>>(&other.body)?.len(), 6);
     Ok(())
 }
+
+#[test]
+fn runs_that_cannot_start_are_explained() -> Result<()> {
+    let functions =
+        "functions:\n  fib:\n    command: [/absent-function]\n    annotations: { SlimFaas/Function: \"true\" }\n";
+    let jobs = [
+        job("failed", "", " }\n    backoffLimit: 0").replace("/bin/sh", "/absent-once"),
+        job("retried", "", " }\n    backoffLimit: 20").replace("/bin/sh", "/absent-again"),
+        job("blocked", "true", ", SlimFaas/DependsOn: fib }"),
+        job("typo", "true", ", SlimFaas/DependsOn: absent-name }"),
+    ];
+    let gateway = gateway_with(functions, &jobs.concat(), &[])?;
+    for (name, status, cause) in [
+        ("failed", "Failed", "/absent-once"),
+        ("retried", "Pending", "/absent-again"),
+        ("blocked", "Queued", "/absent-function"),
+        ("typo", "Queued", "absent-name"),
+    ] {
+        let id = run(&gateway, name, "{}")?;
+        let explained = eventually(&format!("{name} is explained by {cause}"), LIMIT, || {
+            let row = wait_status(&gateway, name, &id, status)?;
+            let is_logged = gateway.log().lines().any(|line| line.contains("run cannot start") && line.contains(cause));
+            Ok((is_logged && row["Reason"].as_str().is_some_and(|reason| reason.contains(cause))).then_some(()))
+        });
+        explained.with_context(|| format!("{:?}\n{}", rows(&gateway, name), gateway.log()))?;
+    }
+    Ok(())
+}

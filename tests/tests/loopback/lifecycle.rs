@@ -68,6 +68,7 @@ fn a_port_in_use_is_an_error() -> Result<()> {
     let port = other.local_addr()?.port().to_string();
     let environment = [
         ("SLIMFAAS_PORTS", port.as_str()),
+        ("SlimFaas__Store__Directory", "none"),
         ("SlimFaas__Listen__Address", "127.0.0.1"),
         ("MOCK_KUBERNETES_FUNCTIONS", r#"{"Functions":[]}"#),
     ];

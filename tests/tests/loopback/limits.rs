@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::thread::scope;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
+use slimfaas_tests::process::Scratch;
 
 use super::backend::{Backend, Reply, ok};
 use super::client::{self, Answer, Connection, eventually, status_of};
@@ -52,8 +53,11 @@ impl Gate {
         self.state.changed.notify_all();
     }
 
-    fn gateway(&self, annotations: &Value) -> Fixed<'static> {
-        Fixed::new().function("f", format!("http://{}", self.backend.address), annotations)
+    /// Configures a gateway whose limits apply to synchronous calls.
+    fn gateway(&self, limits: &Value) -> Fixed<'static> {
+        let mut annotations = limits.clone();
+        annotations["SlimFaas/LimitSynchronousCalls"] = json!("true");
+        Fixed::new().function("f", format!("http://{}", self.backend.address), &annotations)
     }
 }
 
@@ -106,6 +110,42 @@ fn calls_over_the_concurrency_limit_wait_in_order() -> Result<()> {
         let arrived: Vec<String> = gate.backend.requests().iter().map(|request| request.target().to_owned()).collect();
         // The first three take their slots together; those that waited come in their order.
         assert_eq!(arrived[3..], ["/3", "/4", "/5", "/6", "/7", "/8", "/9"], "{limit}");
+    }
+    Ok(())
+}
+
+/// `/3` calls `/2`, which calls `/1`, and `/1` publishes an event to its own function.
+#[test]
+fn function_with_a_limit_of_one_calls_itself() -> Result<()> {
+    for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
+        let address = Arc::new(OnceLock::new());
+        let known = Arc::clone(&address);
+        let backend = Backend::start(move |request| {
+            let next = match request.target() {
+                "/3" => "/function/f/2",
+                "/2" => "/function/f/1",
+                "/1" => "/publish-event/done/0",
+                _ => return ok(""),
+            };
+            match client::post(*known.wait(), next, b"") {
+                Ok(answer) => ok(&format!("{} {}", answer.status, answer.text())),
+                Err(error) => ok(&error.to_string()),
+            }
+        })?;
+        let dir = Scratch::new("recursion")?;
+        let annotations = json!({ limit: "1", "SlimFaas/SubscribeEvents": "Public:done" });
+        let gateway = Fixed::new()
+            .function("f", format!("http://{}", backend.address), &annotations)
+            .set("SlimFaas__Store__Directory", dir.path().display())
+            .start()?;
+        address.get_or_init(|| gateway.address);
+        assert_eq!(gateway.get("/function/f/3")?.text(), "200 200 204 ", "{limit}");
+        for _ in 0..2 {
+            eventually("a 202", LIMIT, || Ok((gateway.get("/async-function/f/3")?.status == 202).then_some(())))?;
+        }
+        let requests = backend.wait_for_requests(12)?;
+        let targets: String = requests.iter().take(12).map(|request| request.target()).collect();
+        assert_eq!(targets, "/3/2/1/0".repeat(3), "{limit}: queued requests run one at a time");
     }
     Ok(())
 }
@@ -283,6 +323,7 @@ fn always_releases_the_slot() -> Result<()> {
     let annotations = json!({
         "SlimFaas/NumberParallelRequest": "1",
         "SlimFaas/NumberParallelRequestPerPod": "1",
+        "SlimFaas/LimitSynchronousCalls": "true",
         "SlimFaas/Configuration": r#"{"DefaultSync":{"HttpTimeout":1}}"#,
     });
     let gateway = Fixed::new()

@@ -154,7 +154,7 @@ fn an_idle_gateway_does_not_spin() -> Result<()> {
 
 /// Covers slot counting, the scaling rule and the local cluster together. `tests/sim` covers scaling down.
 #[test]
-fn calls_that_wait_get_more_replicas() -> Result<()> {
+fn calls_over_the_concurrency_target_get_more_replicas() -> Result<()> {
     let gateway = example(&["SlimFaas/Scale: '{\"ReplicaMax\": 3}'", "SlimFaas/NumberParallelRequestPerPod: \"1\""])?;
     let stop = AtomicBool::new(false);
     let call = || -> Result<()> {
@@ -165,7 +165,7 @@ fn calls_that_wait_get_more_replicas() -> Result<()> {
         Ok(())
     };
     let served = scope(|scope| -> Result<()> {
-        // One replica serves a quarter of them at a time.
+        // Four times the target of one replica.
         let callers = [0; 4].map(|_| scope.spawn(call));
         let grown = gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 3);
         stop.store(true, Ordering::Relaxed);

@@ -24,14 +24,14 @@ const FUNCTIONS: &str = r#"  fun:
 "#;
 
 /// A gateway that keeps its files in `dir`.
-fn gateway(dir: &Scratch) -> Result<Gateway> {
+pub(super) fn gateway(dir: &Scratch, functions: &str) -> Result<Gateway> {
     let (store, token) = (dir.path().join("store"), dir.path().join("token"));
     std::fs::write(&token, TOKEN)?;
     let (store, token) = (store.display().to_string(), token.display().to_string());
-    Gateway::local_with(FUNCTIONS, &[("SlimFaas__Store__Directory", &store), ("SlimFaas__AdminTokenFile", &token)])
+    Gateway::local_with(functions, &[("SlimFaas__Store__Directory", &store), ("SlimFaas__AdminTokenFile", &token)])
 }
 
-fn history(gateway: &Gateway, function: &str) -> Result<Value> {
+pub(super) fn history(gateway: &Gateway, function: &str) -> Result<Value> {
     let head =
         format!("GET /status-function/{function}/history HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
     let answer = client::request(gateway.address, &head)?;
@@ -39,14 +39,14 @@ fn history(gateway: &Gateway, function: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&answer.body)?)
 }
 
-fn texts(history: &Value) -> Vec<&str> {
+pub(super) fn texts(history: &Value) -> Vec<&str> {
     history["Entries"].as_array().into_iter().flatten().filter_map(|entry| entry["Text"].as_str()).collect()
 }
 
 #[test]
 fn history_says_why() -> Result<()> {
     let dir = Scratch::new("why")?;
-    let mut gateway = gateway(&dir)?;
+    let mut gateway = gateway(&dir, FUNCTIONS)?;
     assert_eq!(gateway.get("/status-function/fun/history")?.status, 404, "only for callers inside and administrators");
     assert_eq!(history(&gateway, "fun")?["State"], "Asleep");
 
@@ -75,7 +75,7 @@ fn history_says_why() -> Result<()> {
     assert_eq!(asleep["Until"], Value::Null);
 
     gateway.terminate()?;
-    let next = self::gateway(&dir)?;
+    let next = self::gateway(&dir, FUNCTIONS)?;
     let kept = history(&next, "fun")?;
     assert_eq!(texts(&kept), texts(&asleep), "{}", next.log());
     Ok(())
@@ -84,7 +84,7 @@ fn history_says_why() -> Result<()> {
 #[test]
 fn broken_function_says_what_to_check() -> Result<()> {
     let dir = Scratch::new("why-broken")?;
-    let gateway = gateway(&dir)?;
+    let gateway = gateway(&dir, FUNCTIONS)?;
     assert_eq!(client::request(gateway.address, "POST /wake-function/broken HTTP/1.1\r\nHost: h\r\n\r\n")?.status, 204);
     let broken = eventually("attention", LIMIT, || {
         let history = history(&gateway, "broken")?;
@@ -103,7 +103,7 @@ fn broken_function_says_what_to_check() -> Result<()> {
     why.arg("--token-file").arg(dir.path().join("token"));
     let (succeeded, text) = run("why", &mut why, LIMIT, dir.path())?;
     assert!(succeeded && text.starts_with(&format!("▲ broken attention\n  {before}")), "{text}");
-    assert!(text.contains(&format!("{after}\n")), "{text}");
+    assert!(text.replace("\n  ", " ").contains(after), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     Ok(())
 }

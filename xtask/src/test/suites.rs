@@ -14,16 +14,18 @@ use super::{CLIPPY, WORKSPACE, debug_binary, linted};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass them.
 const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
-    | binary(loopback) & test(/smuggling|slowness|failures|visibility|streaming/)";
+    | binary(loopback) & test(/smuggling|slowness|failures|visibility|streaming|https/)";
 
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[
+    ("SLIMFAAS_ALL_FAILED_STARTS", "true"),
     ("SLIMFAAS_COLLECTOR_OUTAGE", "600"),
     ("SLIMFAAS_CRASH_SECONDS", "600"),
     ("SLIMFAAS_FLOOD_SECONDS", "300"),
     ("SLIMFAAS_FREEZE_CYCLES", "2000"),
     ("SLIMFAAS_FREEZE_MINUTES", "60"),
     ("SLIMFAAS_KAFKA_RECORDS", "100000"),
+    ("SLIMFAAS_SERVICE_COLD_STARTS", "20"),
     ("SLIMFAAS_STORM_SECONDS", "120"),
 ];
 

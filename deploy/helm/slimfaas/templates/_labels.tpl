@@ -26,7 +26,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   resources: [deployments/scale, statefulsets/scale]
   verbs: [patch]
 - apiGroups: [""]
-  resources: [pods]
+  resources: [pods, services]
   verbs: [list, watch]
 - apiGroups: [autoscaling]
   resources: [horizontalpodautoscalers]
@@ -40,6 +40,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 - apiGroups: [""]
   resources: [pods/log]
   verbs: [get]
+- apiGroups: [""]
+  resources: [events]
+  verbs: [list, watch]
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
@@ -63,4 +66,21 @@ labels: {{- include "slimfaas.labels" . | nindent 2 }}
 
 {{- define "slimfaas.peerSecret" -}}
 {{ .Values.peerKey.existingSecret | default "slimfaas-peer" | quote }}
+{{- end }}
+
+{{/* Fields of a pod's securityContext. Takes a list of the root context and the names of the ids that the pod needs. */}}
+{{- define "slimfaas.podSecurityContext" -}}
+{{- $root := first . -}}
+runAsNonRoot: true
+{{- range $name := rest . }}
+{{- $id := index ($root.Values.podSecurityContext | default dict) $name }}
+{{- if eq (toString $id) "auto" }}
+{{- if not ($root.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{ $name }}: 65532
+{{- end }}
+{{- else if not (kindIs "invalid" $id) }}
+{{ $name }}: {{ int64 $id }}
+{{- end }}
+{{- end }}
+seccompProfile: {type: RuntimeDefault}
 {{- end }}

@@ -23,10 +23,7 @@ spec:
         {{- end }}
       {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+        {{- include "slimfaas.podSecurityContext" (list . "runAsUser" "runAsGroup") | nindent 8 }}
       containers:
         - name: kafka
           image: {{ printf "%s:%s" .Values.kafka.image.repository (.Values.kafka.image.tag | default .Chart.AppVersion) | quote }}

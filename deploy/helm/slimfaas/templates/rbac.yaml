@@ -15,6 +15,10 @@ metadata:
   {{- include "slimfaas.metadata" . | nindent 2 }}
 rules:
   {{- include "slimfaas.rules" . | nindent 2 }}
+  # The Pod Security level, for configured jobs. A Role grants this only for its own namespace.
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create]

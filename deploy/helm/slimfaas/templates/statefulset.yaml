@@ -53,12 +53,8 @@ spec:
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
+        {{- include "slimfaas.podSecurityContext" (list . "runAsUser" "runAsGroup" "fsGroup") | nindent 8 }}
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

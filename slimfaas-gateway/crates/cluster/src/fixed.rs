@@ -37,8 +37,8 @@ impl FixedCluster {
 fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
     let pod = Pod {
         name: Arc::clone(&id.name),
-        address: Some(function.target.address),
-        base_path: function.target.base_path,
+        url: Some(function.target),
+        direct_url: function.direct_url,
         state: PodState::Ready,
         message: None,
     };
@@ -127,12 +127,12 @@ mod tests {
     use std::net::SocketAddr;
 
     use slimfaas_config::fixed_functions;
-    use slimfaas_config::url_template::UrlTemplate;
+    use slimfaas_config::url_template::UrlTemplates;
 
     use super::*;
 
     fn cluster() -> (FixedCluster, Arc<Table>) {
-        let base = UrlTemplate::parse("http://{function_name}:5000/base").expect("a template");
+        let base = UrlTemplates::parse("http://{function_name}:5000/base", None).expect("a template");
         let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":2},{"Name":"other","Wat":1}]}"#;
         let list = fixed_functions::parse(text, &base, "demo").expect("valid");
         let table = Table::new("demo");
@@ -148,10 +148,10 @@ mod tests {
             .iter()
             .map(|f| {
                 let [endpoint] = &f.endpoints[..] else { panic!("one endpoint") };
-                let base = endpoint.base_path.as_deref().unwrap_or_default();
+                let base = endpoint.url.path.as_deref().unwrap_or_default();
                 (
                     f.id.to_string(),
-                    endpoint.address.to_string(),
+                    endpoint.url.address.to_string(),
                     base.to_owned(),
                     f.replicas_requested,
                     f.problems.len(),

@@ -2,10 +2,12 @@
 //!
 //! `watches` watches the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
 //! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
-//! while the API server is unavailable, the last known state stays in use.
+//! while the API server is unavailable, the last known state stays in use. `failure` explains failed starts.
+//! `port` chooses the port that receives calls, from a pod and its `services`.
 
 mod autoscalers;
 mod events;
+mod failure;
 mod index;
 mod jobs;
 mod lease;
@@ -13,9 +15,11 @@ pub mod node;
 mod own_pod;
 mod peer_key;
 mod pod;
+mod port;
 mod rbac;
 mod readiness;
 mod scale;
+mod services;
 mod serving;
 mod store_record;
 mod watches;
@@ -30,14 +34,16 @@ use std::sync::Arc;
 
 use kube::Client;
 use parking_lot::{Mutex, MutexGuard};
-use slimfaas_config::url_template::UrlTemplate;
+use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_ebpf::contract::{Identity, Key};
 use slimfaas_model::caller::Caller;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::spec::Dependency;
 use slimfaas_peer::key::Keys;
+use slimfaas_runtime::clock;
 use slimfaas_table::cluster::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
@@ -60,8 +66,8 @@ pub struct KubeOptions {
     pub namespace: String,
     /// Further namespaces whose functions are served.
     pub other_namespaces: Vec<String>,
-    /// Template of the URL at which a function's pod is reached.
-    pub template: UrlTemplate,
+    /// Templates of the URLs at which a function's pod is reached.
+    pub templates: UrlTemplates,
     /// Name of this gateway's pod.
     pub pod_name: String,
     /// TCP port on which gateways accept connections from peers.
@@ -114,7 +120,7 @@ impl KubeCluster {
         Ok(Arc::new(Self {
             client,
             table,
-            index: Mutex::new(Index::new(options.template.clone())),
+            index: Mutex::new(Index::new(options.templates.clone())),
             event_sender,
             event_queue: Mutex::new(Some(event_queue)),
             own_workload: Mutex::default(),
@@ -206,6 +212,16 @@ impl Cluster for KubeCluster {
             Dependency::Workload(name) => self.index().dependency_ready(&FunctionId::new(&function.namespace, name)),
             Dependency::Process(_) => None,
         }
+    }
+
+    fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
+        self.index().start_failure(workload, clock::utc().timestamp())
+    }
+
+    fn replicas_manager(&self, function: &FunctionId, replicas: u32) -> Option<Arc<str>> {
+        let index = self.index();
+        let workload = index.function_workload(function)?;
+        workload.replicas_manager.clone().filter(|_| workload.replicas_requested == replicas)
     }
 
     fn logs<'a>(

@@ -24,6 +24,10 @@ use crate::suggest;
 
 const PREFIX: &str = "SlimFaas/";
 const FUNCTION: &str = "SlimFaas/Function";
+/// Annotation that names the port of a function's pods.
+pub const PORT: &str = "SlimFaas/Port";
+/// Annotation that names the protocol of that port.
+pub const APP_PROTOCOL: &str = "SlimFaas/AppProtocol";
 
 /// Upper bound on replica counts. More replicas are most likely a typo, and would harm the whole cluster.
 const REPLICAS_MAX: u32 = 10_000;
@@ -64,8 +68,8 @@ struct SpecDraft<'a> {
     problems: Problems,
 }
 
-/// All annotations, in parsing order. The default visibility comes before the lists that use it, and new names come
-/// before old ones.
+/// All annotations, in parsing order. The default visibility comes before the lists that use it. Where two names set
+/// one number, the later one wins.
 const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: FUNCTION,
@@ -79,18 +83,28 @@ const ANNOTATIONS: &[Annotation] = &[
         allowed: "0 to 10000",
         default: "0",
         doc: "Replicas that keep running without calls.",
-        read: |draft, from| {
-            draft.spec.replicas_min = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_min);
-        },
+        read: replicas_min,
+    },
+    Annotation {
+        name: "SlimFaas/MinIdleReplicas",
+        allowed: "0 to 10000",
+        default: "0",
+        doc: "Newer name of `SlimFaas/ReplicasMin`; takes precedence if both are set.",
+        read: replicas_min,
     },
     Annotation {
         name: "SlimFaas/ReplicasAtStart",
         allowed: "0 to 10000",
         default: "1",
         doc: "Replicas when the function wakes from zero. Functions that depend on it wait until as many are ready.",
-        read: |draft, from| {
-            draft.spec.replicas_at_start = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
-        },
+        read: replicas_at_start,
+    },
+    Annotation {
+        name: "SlimFaas/MinActiveReplicas",
+        allowed: "0 to 10000",
+        default: "1",
+        doc: "Newer name of `SlimFaas/ReplicasAtStart`; takes precedence if both are set.",
+        read: replicas_at_start,
     },
     Annotation {
         name: "SlimFaas/TimeoutSecondBeforeSetReplicasMin",
@@ -119,9 +133,9 @@ const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: "SlimFaas/NumberParallelRequest",
         allowed: "1 to 2147483647",
-        default: "no limit for synchronous calls, 10 for asynchronous ones",
-        doc: "Maximum concurrent requests to all pods, from all gateways together. When set, synchronous and \
-              asynchronous calls share the limit ([concurrency limits](scaling.md#concurrency-limits)).",
+        default: "10",
+        doc: "Maximum concurrent asynchronous requests to all pods, from all gateways together \
+              ([concurrency limits](scaling.md#concurrency-limits)).",
         read: |draft, from| {
             draft.spec.concurrency.per_function = draft.limit(from, draft.last.concurrency.per_function);
         },
@@ -129,10 +143,27 @@ const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: "SlimFaas/NumberParallelRequestPerPod",
         allowed: "1 to 2147483647",
-        default: "no limit for synchronous calls, 10 for asynchronous ones",
-        doc: "Maximum concurrent requests to one pod, from all gateways together.",
+        default: "10",
+        doc: "Maximum concurrent asynchronous requests to one pod, from all gateways together. When set, it is also \
+              the concurrency target for scaling by demand.",
         read: |draft, from| {
             draft.spec.concurrency.per_pod = draft.limit(from, draft.last.concurrency.per_pod);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/LimitSynchronousCalls",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "Synchronous calls and events count against `NumberParallelRequest` and `NumberParallelRequestPerPod` \
+              too, where these are set. A function that calls itself can then deadlock.",
+        read: |draft, from| {
+            let is_on = draft.choice(from, BOOLEANS, draft.last.concurrency.includes_synchronous);
+            let has_limit = draft.spec.concurrency.is_set();
+            draft.spec.concurrency.includes_synchronous = is_on && has_limit;
+            if is_on && !has_limit {
+                let message = "has no effect; set SlimFaas/NumberParallelRequest or NumberParallelRequestPerPod too";
+                draft.problems.push(from.key, message.to_owned());
+            }
         },
     },
     Annotation {
@@ -177,7 +208,8 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/PathsStartWithVisibility",
         allowed: "comma-separated `[Public:\\|Private:]/path`",
         default: "empty",
-        doc: "Visibility of paths, by whole segments: `/admin` covers `/admin/x`, not `/administrator`. The first \
+        doc: "Visibility of paths. `Private:/admin` covers every path that starts with this text, such as \
+              `/admin.json`; `Private:/admin/` and `Public:/admin` cover only `/admin` and paths below it. The first \
               matching entry decides. Entries without a prefix have `DefaultVisibility`; an unknown prefix counts as \
               `Private:`. A private entry also covers other spellings of its path (case, encodings, `;x`), a public \
               one only its own. A path with a `..` segment (also encoded) or with two leading slashes is private if \
@@ -234,7 +266,7 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/Schedule",
         allowed: "JSON, see below",
         default: "absent",
-        doc: "Times of day at which the function wakes or its inactivity timeout changes.",
+        doc: "Times of day at which the function wakes, or its inactivity timeout and minimum replicas change.",
         read: schedule::read,
     },
     Annotation {
@@ -245,9 +277,18 @@ const ANNOTATIONS: &[Annotation] = &[
         read: scale::read,
     },
     Annotation {
-        name: "SlimFaas/AppProtocol",
+        name: PORT,
+        allowed: "1 to 65535, or the name of a container port",
+        default: "from the function's Service, else from its pod",
+        doc: "The port that receives calls ([port selection](kubernetes.md#port-selection)). An invalid value is \
+              reported and counts as absent. Ignored in local mode, where each replica listens on its own `PORT`.",
+        // Resolved for each pod, against the pod's own ports.
+        read: |_, _| {},
+    },
+    Annotation {
+        name: APP_PROTOCOL,
         allowed: "`http1`, `h2c` (also written `kubernetes.io/h2c`)",
-        default: "`http1`",
+        default: "the `appProtocol` of the function's Service, else `http1`",
         doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in gRPC servers.",
         read: |draft, from| draft.spec.protocol = draft.choice(from, PROTOCOLS, draft.last.protocol),
     },
@@ -278,6 +319,14 @@ const DIRECT_ACCESSES: &[(&str, DirectAccess)] =
     &[("ByVisibility", DirectAccess::ByVisibility), ("Open", DirectAccess::Open), ("Guarded", DirectAccess::Guarded)];
 const PROTOCOLS: &[(&str, UpstreamProtocol)] =
     &[("http1", UpstreamProtocol::Http1), ("h2c", UpstreamProtocol::H2c), ("kubernetes.io/h2c", UpstreamProtocol::H2c)];
+
+fn replicas_min(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    draft.spec.replicas_min = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_min);
+}
+
+fn replicas_at_start(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    draft.spec.replicas_at_start = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
+}
 
 fn trust(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     if draft.choice(from, TRUSTS, Trust::Untrusted) == Trust::Untrusted {

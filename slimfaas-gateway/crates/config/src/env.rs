@@ -3,6 +3,7 @@
 //! `schema` defines how an option is declared, and `options` and `otlp` list all options. Invalid values are all
 //! reported at once and prevent startup. Unknown names that look like options cause a warning.
 
+mod dotnet;
 mod draft;
 mod options;
 mod otlp;
@@ -17,6 +18,7 @@ use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
+use dotnet::ImpliedOption;
 use draft::{ConfigDraft, Orchestrator};
 use options::OPTIONS;
 use otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
@@ -27,15 +29,25 @@ pub use values::{hosts, origins};
 
 use crate::annotations::quoted;
 use crate::suggest;
-use crate::url_template::UrlTemplate;
 use crate::{ClusterSource, Config, CorsOrigins, fixed_functions};
 
 /// The file in which Kubernetes provides a pod's namespace.
 const NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 /// Unknown names with these prefixes cause a warning. Compared in upper case.
-const PREFIXES: &[&str] =
-    &["SLIMFAAS", "SLIMDATA", "WORKERS__", "KESTREL__", "OPENTELEMETRY__", "RAFTCLIENTHANDLER__", "DATA__"];
+const PREFIXES: &[&str] = &[
+    "SLIMFAAS",
+    "SLIMFASS",
+    "SLIMDATA",
+    "WORKERS__",
+    "KESTREL__",
+    "OPENTELEMETRY__",
+    "OTEL_",
+    "RAFTCLIENTHANDLER__",
+    "DATA__",
+    "LOGGING__",
+    "ASPNETCORE_",
+];
 
 /// All options, in the order of the reference page.
 fn all_options() -> impl Iterator<Item = &'static EnvOption> {
@@ -105,11 +117,26 @@ pub fn process_variables() -> BTreeMap<String, String> {
 
 /// Uses the pod's namespace unless the operator sets one.
 fn add_pod_namespace(vars: &mut BTreeMap<String, String>, pod_namespace: Option<String>) {
-    let option = OPTIONS.iter().find(|option| option.names[0] == options::NAMESPACE).expect("it is an option");
-    let is_given = given(option, vars).iter().any(|given| !given.text.is_empty());
-    if let Some(namespace) = pod_namespace.filter(|_| !is_given) {
+    if let Some(namespace) = pod_namespace.filter(|_| given_text(options::NAMESPACE, vars).is_none()) {
         vars.insert(options::NAMESPACE.to_owned(), namespace);
     }
+}
+
+/// Replaces the variables of the .NET host by the options that they imply, unless the operator sets those.
+fn add_dotnet_options(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<Problem>) {
+    for ImpliedOption { variable, option, text } in dotnet::translate(vars, warnings) {
+        match given_text(option, vars) {
+            None => _ = vars.insert(option.to_owned(), text),
+            Some(given) if given == text => {}
+            Some(_) => warnings.push(Problem::new(variable, format!("overridden by {option}"))),
+        }
+    }
+}
+
+/// Returns the value that `vars` has for the option `name`, under any of its names.
+fn given_text(name: &str, vars: &BTreeMap<String, String>) -> Option<String> {
+    let option = OPTIONS.iter().find(|option| option.names[0] == name).expect("it is an option");
+    given(option, vars).into_iter().map(|given| given.text).find(|text| !text.is_empty())
 }
 
 /// Returns the variables as text. A value that is not UTF-8 is a problem if its name is an option.
@@ -145,8 +172,9 @@ fn load_onto(
     vars: impl IntoIterator<Item = (String, String)>,
     mut problems: Vec<Problem>,
 ) -> Result<Loaded, Invalid> {
-    let vars: BTreeMap<String, String> = vars.into_iter().filter(|(_, text)| !text.trim().is_empty()).collect();
+    let mut vars: BTreeMap<String, String> = vars.into_iter().filter(|(_, text)| !text.trim().is_empty()).collect();
     let mut warnings = Vec::new();
+    add_dotnet_options(&mut vars, &mut warnings);
     let mut read: BTreeSet<String> = BTreeSet::new();
     for option in all_options() {
         let given = given(option, &vars);
@@ -165,6 +193,7 @@ fn load_onto(
     }
     warnings.append(&mut draft.warnings);
     choose_cluster(&mut draft, &mut problems, &mut warnings);
+    choose_store(&mut draft.config);
     otlp::finish(&mut draft);
     check_nodes(&draft.config, &mut problems, &mut warnings);
     warnings.extend(vars.iter().filter(|(name, _)| !read.contains(*name)).filter_map(warn_about));
@@ -238,7 +267,7 @@ fn choose_cluster(draft: &mut ConfigDraft, problems: &mut Vec<Problem>, warnings
     draft.config.cluster = match (draft.orchestrator, functions) {
         (Orchestrator::Unset | Orchestrator::Fixed, Some(text)) => {
             // An invalid template was already reported.
-            if let Ok(base) = UrlTemplate::parse(&draft.config.base_function_url) {
+            if let Ok(base) = draft.config.url_templates() {
                 match fixed_functions::parse(&text, &base, &draft.config.namespace) {
                     Ok(list) => warnings.extend(list.warnings),
                     Err(errors) => problems.extend(errors),
@@ -266,9 +295,23 @@ fn choose_cluster(draft: &mut ConfigDraft, problems: &mut Vec<Problem>, warnings
     let is_kubernetes = draft.config.cluster == ClusterSource::Kubernetes;
     let default = if is_kubernetes { KUBERNETES_DRAIN_DELAY } else { Duration::ZERO };
     draft.config.drain_delay = draft.drain_delay.unwrap_or(default);
-    if is_kubernetes && draft.config.store_directory.is_none() {
-        draft.config.store_directory = Some(KUBERNETES_STORE.into());
-    }
+}
+
+/// Applies the orchestrator's default directory. In local mode, the manifest has it.
+fn choose_store(config: &mut Config) {
+    config.store_is_temporary = matches!(config.cluster, ClusterSource::Fixed(_)) && config.store_directory.is_none();
+    config.store_is_ephemeral |= config.store_is_temporary;
+    config.store_directory = match (&config.cluster, config.store_directory.take()) {
+        (ClusterSource::Kubernetes, None) => Some(KUBERNETES_STORE.into()),
+        (ClusterSource::Fixed(_), None) => {
+            // The port separates the gateways of a machine, and stays the same across restarts.
+            let port = config.listen.ports.iter().copied().find(|port| *port != 0);
+            let instance = port.map_or_else(std::process::id, u32::from);
+            Some(std::env::temp_dir().join(format!("slimfaas-{}-{instance}", config.pod_name)))
+        }
+        (ClusterSource::Fixed(_), Some(dir)) if dir.as_os_str() == "none" => None,
+        (_, dir) => dir,
+    };
 }
 
 fn check_nodes(config: &Config, problems: &mut Vec<Problem>, warnings: &mut Vec<Problem>) {
@@ -289,7 +332,7 @@ fn warn_about((name, text): (&String, &String)) -> Option<Problem> {
     if let Some(unused) = UNUSED.iter().find(|unused| unused.names().any(|known| is_same(known, name))) {
         return Some(Problem::new(name, format!("this option has no effect: {}", unused.why)));
     }
-    let upper = name.to_ascii_uppercase();
+    let upper = name.to_ascii_uppercase().replace(':', "__");
     if !PREFIXES.iter().any(|prefix| upper.starts_with(prefix)) || is_service_variable(name, text) {
         return None;
     }

@@ -1,7 +1,7 @@
 //! `SLIMFAAS_SUBSCRIBE_EVENTS`: external event subscribers, as `event=>url1;url2,event2=>url3`. Pure.
 
 use serde::Serialize;
-use slimfaas_model::address::Address;
+use slimfaas_model::address::BaseUrl;
 use slimfaas_model::visibility::Visibility;
 
 use crate::annotations::lists::entries;
@@ -20,11 +20,8 @@ pub struct EventTarget {
     /// Callers that may publish the event to this target.
     #[serde(skip)]
     pub visibility: Visibility,
-    /// Address to deliver the event to.
-    pub address: Address,
-    /// Prefix of the event's path. It is not logged, since the path of a webhook may be secret.
-    #[serde(skip)]
-    pub base_path: Option<std::sync::Arc<str>>,
+    /// URL to which the event's path is appended.
+    pub url: BaseUrl,
 }
 
 /// Parses the targets. Events without the prefix `Private:` may be published by every client of the gateway.
@@ -59,8 +56,8 @@ fn target(event: &str, visibility: Visibility, url: &str) -> Result<EventTarget,
         return Err("a URL has placeholders".to_owned());
     }
     let target = UrlTemplate::parse(url).and_then(|template| template.target(&UrlValues::default()));
-    let target = target.map_err(|error| format!("a URL cannot be used ({error})"))?;
-    Ok(EventTarget { event: event.to_owned(), visibility, address: target.address, base_path: target.base_path })
+    let url = target.map_err(|error| format!("a URL cannot be used ({error})"))?;
+    Ok(EventTarget { event: event.to_owned(), visibility, url })
 }
 
 fn split_visibility(event: &str) -> (Visibility, &str) {
@@ -76,6 +73,8 @@ fn split_visibility(event: &str) -> (Visibility, &str) {
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_model::address::Address;
+
     use super::*;
 
     #[test]
@@ -88,7 +87,8 @@ mod tests {
                     Address::Host(host.into(), port.parse().expect("a port"))
                 }
             };
-            EventTarget { event: event.to_owned(), visibility, address, base_path: base_path.map(Into::into) }
+            let url = BaseUrl { path: base_path.map(Into::into), ..BaseUrl::http(address) };
+            EventTarget { event: event.to_owned(), visibility, url }
         };
         use Visibility::{Private, Public};
         assert_eq!(
@@ -106,7 +106,6 @@ mod tests {
             ("=>http://x", "there is no event"),
             ("Private:=>http://x", "there is no event"),
             ("a=>", "there is no URL"),
-            ("a=>https://x", "https"),
             ("a=>ftp://x", "http://"),
             ("a=>http://x?token=1", "is not a"),
             ("a=>http://{pod_ip}", "placeholders"),

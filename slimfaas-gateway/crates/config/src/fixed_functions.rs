@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::Value;
+use slimfaas_model::address::BaseUrl;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::annotations;
 use crate::suggest;
-use crate::url_template::{UrlError, UrlTarget, UrlTemplate, UrlValues};
+use crate::url_template::{UrlError, UrlTemplate, UrlTemplates, UrlValues};
 
 /// The name of the variable.
 pub(crate) const KEY: &str = "MOCK_KUBERNETES_FUNCTIONS";
@@ -33,7 +34,9 @@ pub struct FixedFunction {
     /// Invalid annotations and ignored fields.
     pub problems: Vec<Problem>,
     /// Address and base path of the function.
-    pub target: UrlTarget,
+    pub target: BaseUrl,
+    /// URL for events, if it differs from `target`.
+    pub direct_url: Option<BaseUrl>,
 }
 
 #[derive(Deserialize)]
@@ -66,14 +69,21 @@ struct FixedEntry {
 const ENTRY_FIELDS: [&str; 4] = ["Name", "NumberParallelRequest", "Annotations", "Url"];
 
 /// Annotations that have no effect on a fixed list.
-const SCALING: [&str; 4] = ["SlimFaas/ReplicasMin", "SlimFaas/ReplicasAtStart", "SlimFaas/Schedule", "SlimFaas/Scale"];
+const SCALING: [&str; 6] = [
+    "SlimFaas/ReplicasMin",
+    "SlimFaas/MinIdleReplicas",
+    "SlimFaas/ReplicasAtStart",
+    "SlimFaas/MinActiveReplicas",
+    "SlimFaas/Schedule",
+    "SlimFaas/Scale",
+];
 
-/// Parses the list. Functions without a `Url` use `base_url`.
+/// Parses the list. Functions without a `Url` use `templates`.
 ///
 /// # Errors
 ///
 /// Reports malformed JSON, or all invalid addresses and invalid or duplicate names.
-pub fn parse(text: &str, base_url: &UrlTemplate, namespace: &str) -> Result<FixedFunctions, Vec<Problem>> {
+pub fn parse(text: &str, templates: &UrlTemplates, namespace: &str) -> Result<FixedFunctions, Vec<Problem>> {
     let document: FunctionsDocument = serde_json::from_str(text)
         .map_err(|error| vec![Problem::new(KEY, format!("it must look like {EXAMPLE}: {error}"))])?;
     let mut functions = Vec::with_capacity(document.functions.len());
@@ -83,7 +93,7 @@ pub fn parse(text: &str, base_url: &UrlTemplate, namespace: &str) -> Result<Fixe
         if !names.insert(entry.name.clone()) {
             errors.push(Problem::new(KEY, format!("there is more than one function {:?}", entry.name)));
         }
-        match entry.check(base_url, namespace) {
+        match entry.check(templates, namespace) {
             Ok(function) => functions.push(function),
             Err(message) => errors.push(Problem::new(KEY, message)),
         }
@@ -95,7 +105,7 @@ pub fn parse(text: &str, base_url: &UrlTemplate, namespace: &str) -> Result<Fixe
 const EXAMPLE: &str = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}]}"#;
 
 impl FixedEntry {
-    fn check(self, base_url: &UrlTemplate, namespace: &str) -> Result<FixedFunction, String> {
+    fn check(self, templates: &UrlTemplates, namespace: &str) -> Result<FixedFunction, String> {
         let Self { name, number_parallel_request, mut annotations, url, unknown } = self;
         if !is_name(&name) {
             return Err(format!(
@@ -103,11 +113,11 @@ impl FixedEntry {
             ));
         }
         let template = match &url {
-            None => Ok(base_url.clone()),
+            None => Ok(templates.calls.clone()),
             Some(url) => UrlTemplate::parse(url),
         };
         let values = UrlValues { function_name: &name, namespace, ..UrlValues::default() };
-        let target = template.and_then(|template| template.target(&values)).map_err(|error| match (error, url) {
+        let target = template.and_then(|template| template.target(&values)).map_err(|error| match (error, &url) {
             (error @ UrlError::NoValue(_), None) => format!(
                 "the address of {name:?}: {error}, since a fixed list has no pods: \
                  set BASE_FUNCTION_URL to something like http://{{function_name}}:5000, or give the function a Url"
@@ -119,12 +129,21 @@ impl FixedEntry {
         }
         let (mut spec, mut problems) = annotations::parse(&annotations);
         problems.extend(unknown_fields(&name, &unknown, &ENTRY_FIELDS));
+        let pod_template = templates.pods.as_ref().filter(|_| url.is_none());
+        let direct_url = match pod_template.map(|template| template.target(&values)).transpose() {
+            Ok(direct) => direct.filter(|direct| *direct != target),
+            Err(error) => {
+                let message = format!("ignored: {error}; events use the address of calls");
+                problems.push(Problem::new("SlimFaas__BaseFunctionPodUrl", message));
+                None
+            }
+        };
         for key in SCALING.into_iter().filter(|key| annotations.contains_key(*key)) {
             problems.push(Problem::new(key, "ignored: a fixed list of functions is not scaled"));
         }
         // The requested replicas equal the existing ones, so that the scaler does nothing.
         (spec.replicas_min, spec.replicas_at_start, spec.schedule, spec.scale) = (1, 1, None, None);
-        Ok(FixedFunction { name, spec, problems, target })
+        Ok(FixedFunction { name, spec, problems, target, direct_url })
     }
 }
 
@@ -152,7 +171,7 @@ mod tests {
     const BASE: &str = "http://{function_name}.{namespace}:5000/base/";
 
     fn list(text: &str, base: &str) -> Result<FixedFunctions, Vec<String>> {
-        let base = UrlTemplate::parse(base).expect("a template");
+        let base = UrlTemplates::parse(base, None).expect("a template");
         parse(text, &base, "demo").map_err(|problems| problems.iter().map(ToString::to_string).collect())
     }
 
@@ -166,8 +185,8 @@ mod tests {
         assert_eq!(function.name, "fibonacci");
         assert_eq!(function.problems, []);
         assert_eq!(function.target.address.to_string(), "fibonacci.demo:5000");
-        assert_eq!(function.target.base_path.as_deref(), Some("/base"));
-        let concurrency = ConcurrencyLimits { per_function: Some(1), per_pod: None };
+        assert_eq!(function.target.path.as_deref(), Some("/base"));
+        let concurrency = ConcurrencyLimits { per_function: Some(1), ..ConcurrencyLimits::default() };
         assert_eq!(function.spec, FunctionSpec { replicas_min: 1, concurrency, ..FunctionSpec::default() });
     }
 
@@ -185,7 +204,7 @@ mod tests {
         );
         let [a, b] = &list.functions[..] else { panic!("two functions") };
         assert_eq!(a.target.address.to_string(), "127.0.0.1:81");
-        assert_eq!(a.target.base_path, None);
+        assert_eq!(a.target.path, None);
         assert_eq!(a.spec.default_visibility.as_str(), "Private");
         assert_eq!((a.spec.replicas_min, &a.spec.scale), (1, &None));
         assert_eq!(
@@ -203,15 +222,14 @@ mod tests {
 
     #[test]
     fn reports_every_error_at_once() {
-        let text = r#"{"Functions":[{"Name":"a/b"},{"Name":"s","Url":"https://x"},{"Name":"d"},{"Name":"d"}]}"#;
+        let text = r#"{"Functions":[{"Name":"a/b"},{"Name":"s","Url":"ftp://x"},{"Name":"d"},{"Name":"d"}]}"#;
         assert_eq!(
             list(text, BASE),
             Err(vec![
                 "MOCK_KUBERNETES_FUNCTIONS: \"a/b\" is not a valid name: use letters, digits, '-', '.' and '_', at most 253 \
                  of them"
                     .to_owned(),
-                "MOCK_KUBERNETES_FUNCTIONS: the address of \"s\": https to functions is not supported: use http"
-                    .to_owned(),
+                "MOCK_KUBERNETES_FUNCTIONS: the address of \"s\": it must start with http:// or https://".to_owned(),
                 "MOCK_KUBERNETES_FUNCTIONS: there is more than one function \"d\"".to_owned(),
             ])
         );

@@ -24,6 +24,7 @@ use slimfaas_model::address::Address;
 use slimfaas_model::network::IpNetwork;
 
 pub use crate::event_targets::EventTarget;
+use crate::url_template::{UrlError, UrlTemplates};
 
 /// The effective configuration of one gateway process. It is logged, so it has no secrets. `Default` is empty:
 /// [`env::load`] applies the defaults of the options.
@@ -51,6 +52,10 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     /// Template of a function's address (`{pod_ip}`, `{pod_port}`, `{pod_port_N}`, `{function_name}`, `{namespace}`).
     pub base_function_url: String,
+    /// Template of the address of one replica, for events, metrics and API documents.
+    pub base_function_pod_url: Option<String>,
+    /// Certificates of functions and event targets are not verified.
+    pub skips_tls_verification: bool,
     /// Functions that were never called count as called at start.
     pub awake_when_never_called: bool,
     /// Default scrape interval for the metrics of scaling triggers.
@@ -61,6 +66,8 @@ pub struct Config {
     pub store_volume_bytes: Option<u64>,
     /// The store's directory is deleted when this process has ended.
     pub store_is_ephemeral: bool,
+    /// The store's directory is the default one in the system's temporary directory, which other users can write.
+    pub store_is_temporary: bool,
     /// Latest cluster version to which this gateway agrees; `None` for the latest of this release.
     pub store_version_max: Option<u32>,
     /// Limits on queued requests.
@@ -94,6 +101,17 @@ pub struct Config {
     pub drain_delay: Duration,
     /// Time after the drain delay until in-flight requests are aborted.
     pub drain_timeout: Duration,
+}
+
+impl Config {
+    /// Returns the templates of function URLs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if one is invalid, which [`env::load`] rules out.
+    pub fn url_templates(&self) -> Result<UrlTemplates, UrlError> {
+        UrlTemplates::parse(&self.base_function_url, self.base_function_pod_url.as_deref())
+    }
 }
 
 /// The orchestrator that runs the functions.
@@ -215,6 +233,8 @@ pub struct Limits {
     pub h2_streams: u32,
     /// Requests that wait for one function to wake or for its slots.
     pub waiting_per_function: u32,
+    /// The longest wait of a synchronous call for a start; `None` uses the function's `HttpTimeout`.
+    pub wake_timeout: Option<Duration>,
     /// The longest wait for a slot.
     pub slot_timeout: Duration,
     /// Timeout for connecting to a pod.

@@ -2,13 +2,13 @@
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 
-use slimfaas_model::address::Address;
+use slimfaas_model::address::{Address, BaseUrl};
 
 /// A valid template. It is split before values are inserted, so that values cannot change its structure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlTemplate {
+    is_https: bool,
     host: String,
     port: Option<String>,
     path: String,
@@ -27,27 +27,71 @@ pub struct UrlValues<'a> {
     pub pod_name: Option<&'a str>,
     /// IP address of the pod, once assigned.
     pub pod_ip: Option<IpAddr>,
+    /// The port that receives calls, if the URL is for a pod.
+    pub pod_port: Option<u16>,
     /// The ports that the pod declares, in order.
     pub pod_ports: &'a [u16],
 }
 
-/// The address to connect to, and the prefix of request paths.
+/// The templates for the calls of a function, and for requests to one of its pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UrlTarget {
-    /// Address to connect to.
-    pub address: Address,
-    /// Prefix of request paths, with a leading and no trailing slash; `None` is the root.
-    pub base_path: Option<Arc<str>>,
+pub struct UrlTemplates {
+    pub(crate) calls: UrlTemplate,
+    pub(crate) pods: Option<UrlTemplate>,
 }
+
+/// The URLs of a Kubernetes pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodUrls {
+    /// URL for calls.
+    pub calls: BaseUrl,
+    /// URL for requests that must reach this pod, if it differs.
+    pub direct: Option<BaseUrl>,
+}
+
+impl UrlTemplates {
+    /// Returns the port of a template such as `http://{pod_ip}:5000`, which is the same for all pods.
+    pub fn fixed_pod_port(&self) -> Option<u16> {
+        let direct = [&self.calls].into_iter().chain(&self.pods).find(|template| template.host == "{pod_ip}")?;
+        direct.port.as_ref()?.parse().ok()
+    }
+
+    /// Parses `SlimFaas__BaseFunctionUrl` and `SlimFaas__BaseFunctionPodUrl`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either is invalid.
+    pub fn parse(calls: &str, pods: Option<&str>) -> Result<Self, UrlError> {
+        Ok(Self { calls: UrlTemplate::parse(calls)?, pods: pods.map(UrlTemplate::parse).transpose()? })
+    }
+
+    /// Expands both templates for a Kubernetes pod.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either template cannot be expanded.
+    pub fn pod_urls(&self, values: &UrlValues<'_>) -> Result<PodUrls, UrlError> {
+        let expand = |template: &UrlTemplate| {
+            template.target(values).map(|url| BaseUrl { is_service: matches!(url.address, Address::Host(..)), ..url })
+        };
+        let url = expand(&self.calls)?;
+        let direct = match &self.pods {
+            Some(template) => expand(template)?,
+            None if self.calls.names_pod() => url.clone(),
+            None => expand(&UrlTemplate { is_https: url.is_https, ..UrlTemplate::parse(POD_URL)? })?,
+        };
+        Ok(PodUrls { direct: (direct != url).then_some(direct), calls: url })
+    }
+}
+
+/// The default template: a pod's own address.
+pub(crate) const POD_URL: &str = "http://{pod_ip}:{pod_port}";
 
 /// The reason why a URL template cannot be parsed or expanded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// The scheme is `https`, which is unsupported.
-    #[error("https to functions is not supported: use http")]
-    Https,
     /// The scheme is missing or unknown.
-    #[error("it must start with http://")]
+    #[error("it must start with http:// or https://")]
     Scheme,
     /// The URL contains credentials.
     #[error("a user name or password in it is not supported")]
@@ -82,6 +126,7 @@ const SAMPLE: UrlValues<'_> = UrlValues {
     service_name: Some("s"),
     pod_name: Some("p"),
     pod_ip: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+    pod_port: Some(1),
     pod_ports: &[1; 64],
 };
 
@@ -90,15 +135,15 @@ impl UrlTemplate {
     ///
     /// # Errors
     ///
-    /// Fails unless the text is an `http` URL with known placeholders and without credentials, query or fragment.
+    /// Fails unless the text is an HTTP(S) URL with known placeholders and without credentials, query or fragment.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").ok_or(UrlError::Scheme)?;
-        match scheme.to_ascii_lowercase().as_str() {
-            "http" => {}
-            "https" => return Err(UrlError::Https),
+        let is_https = match scheme.to_ascii_lowercase().as_str() {
+            "http" => false,
+            "https" => true,
             _ => return Err(UrlError::Scheme),
-        }
+        };
         let (authority, path) = match rest.find('/') {
             Some(slash) => rest.split_at(slash),
             None => (rest, ""),
@@ -107,8 +152,8 @@ impl UrlTemplate {
             return Err(UrlError::UserInfo);
         }
         let (host, port) = split_authority(authority)?;
-        let template =
-            Self { host: host.to_owned(), port: port.map(str::to_owned), path: path.trim_end_matches('/').to_owned() };
+        let path = path.trim_end_matches('/').to_owned();
+        let template = Self { is_https, host: host.to_owned(), port: port.map(str::to_owned), path };
         template.target(&SAMPLE)?;
         Ok(template)
     }
@@ -118,9 +163,10 @@ impl UrlTemplate {
     /// # Errors
     ///
     /// Fails if a placeholder has no value, or if the resulting host, port or path is invalid.
-    pub fn target(&self, values: &UrlValues<'_>) -> Result<UrlTarget, UrlError> {
+    pub fn target(&self, values: &UrlValues<'_>) -> Result<BaseUrl, UrlError> {
         let host = filled(&self.host, values)?;
         let port = match &self.port {
+            None if self.is_https => 443,
             None => 80,
             Some(port) => {
                 let port = filled(port, values)?;
@@ -133,11 +179,17 @@ impl UrlTemplate {
             Err(_) => return Err(UrlError::Host(host)),
         };
         let path = filled(&self.path, values)?;
+        let url = BaseUrl { is_https: self.is_https, ..BaseUrl::http(address) };
         if path.is_empty() {
-            return Ok(UrlTarget { address, base_path: None });
+            return Ok(url);
         }
         let is_path = !path.contains(['?', '#']) && http::uri::PathAndQuery::try_from(path.as_str()).is_ok();
-        if is_path { Ok(UrlTarget { address, base_path: Some(path.into()) }) } else { Err(UrlError::Path(path)) }
+        if is_path { Ok(BaseUrl { path: Some(path.into()), ..url }) } else { Err(UrlError::Path(path)) }
+    }
+
+    /// Returns whether each pod gets a URL of its own.
+    fn names_pod(&self) -> bool {
+        ["{pod_ip}", "{pod_name}"].into_iter().any(|name| self.host.contains(name) || self.path.contains(name))
     }
 }
 
@@ -176,6 +228,7 @@ fn filled(part: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
             "service_name" => out.push_str(values.service_name.ok_or_else(no_value)?),
             "pod_name" => out.push_str(values.pod_name.ok_or_else(no_value)?),
             "pod_ip" => write!(out, "{}", values.pod_ip.ok_or_else(no_value)?).expect("writing to a string succeeds"),
+            "pod_port" => out.push_str(&values.pod_port.ok_or_else(no_value)?.to_string()),
             _ => {
                 let index = port_index(name).ok_or_else(|| UrlError::Placeholder(name.to_owned()))?;
                 let port = values.pod_ports.get(index).ok_or_else(no_value)?;
@@ -188,12 +241,9 @@ fn filled(part: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
     Ok(out)
 }
 
-/// `pod_port` is the first port; `pod_port_N` counts from 0.
+/// Returns the index in `pod_port_N`, which counts from 0.
 fn port_index(name: &str) -> Option<usize> {
-    match name.strip_prefix("pod_port")? {
-        "" => Some(0),
-        number => number.strip_prefix('_')?.parse().ok(),
-    }
+    name.strip_prefix("pod_port_")?.parse().ok()
 }
 
 fn is_host_name(host: &str) -> bool {
@@ -210,12 +260,13 @@ mod tests {
         service_name: None,
         pod_name: Some("fib-0"),
         pod_ip: Some(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 7))),
+        pod_port: Some(5000),
         pod_ports: &[5000, 9000],
     };
 
     fn target(text: &str, values: &UrlValues<'_>) -> Result<(String, Option<String>), UrlError> {
         let target = UrlTemplate::parse(text)?.target(values)?;
-        Ok((target.address.to_string(), target.base_path.map(|path| path.to_string())))
+        Ok((target.address.to_string(), target.path.map(|path| path.to_string())))
     }
 
     #[track_caller]
@@ -240,6 +291,21 @@ mod tests {
     }
 
     #[test]
+    fn pods_behind_a_shared_url_get_a_direct_url() {
+        let show = |url: BaseUrl| format!("{}{}", url.origin(), if url.is_service { " (Service)" } else { "" });
+        for (calls, pods, expected) in [
+            ("http://{pod_ip}:81", None, &["http://10.0.0.7:81"][..]),
+            (POD_URL, Some("http://{pod_ip}:5000"), &["http://10.0.0.7:5000"]),
+            ("http://{pod_name}.fib", None, &["http://fib-0.fib:80 (Service)"]),
+            ("http://{function_name}", Some("http://{pod_ip}:81"), &["http://fib:80 (Service)", "http://10.0.0.7:81"]),
+            ("https://{function_name}", None, &["https://fib (Service)", "https://10.0.0.7:5000"]),
+        ] {
+            let PodUrls { calls: url, direct } = UrlTemplates::parse(calls, pods).unwrap().pod_urls(&VALUES).unwrap();
+            assert_eq!([url].into_iter().chain(direct).map(show).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
     fn an_ipv6_pod_needs_no_brackets_in_the_template() {
         let values = UrlValues { pod_ip: Some("fd00::7".parse().expect("an address")), ..VALUES };
         for text in ["http://{pod_ip}:{pod_port}", "http://[{pod_ip}]:{pod_port}"] {
@@ -250,7 +316,6 @@ mod tests {
     #[test]
     fn rejects_invalid_templates() {
         let text = str::to_owned;
-        check("https://{pod_ip}", Err(UrlError::Https));
         check("{pod_ip}:5000", Err(UrlError::Scheme));
         check("ftp://x", Err(UrlError::Scheme));
         check("http://{pod_ip:5000", Err(UrlError::Brace));

@@ -29,3 +29,40 @@ impl fmt::Display for Address {
         }
     }
 }
+
+/// The base URL of a function, of one of its pods, or of an event target.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BaseUrl {
+    /// Address to connect to.
+    pub address: Address,
+    /// Prefix of request paths, with a leading and no trailing slash; `None` is the root.
+    pub path: Option<Arc<str>>,
+    /// Connections use TLS.
+    pub is_https: bool,
+    /// The host is a DNS name of a Kubernetes Service, whose routes lag behind the readiness of its pods.
+    pub is_service: bool,
+}
+
+impl BaseUrl {
+    /// Creates the URL `http://{address}`.
+    pub fn http(address: Address) -> Self {
+        Self { address, path: None, is_https: false, is_service: false }
+    }
+
+    /// Returns the value of the `Host` header. It omits the default port of HTTPS, which some virtual hosts reject.
+    pub fn authority(&self) -> String {
+        let address = self.address.to_string();
+        address.strip_suffix(":443").filter(|_| self.is_https).unwrap_or(&address).to_owned()
+    }
+
+    /// Returns the URL without its path, which may be a secret.
+    pub fn origin(&self) -> String {
+        format!("{}://{}", if self.is_https { "https" } else { "http" }, self.authority())
+    }
+}
+
+impl Serialize for BaseUrl {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.origin())
+    }
+}

@@ -6,7 +6,7 @@
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - networking: [`address`], [`network`], [`peer`];
-//! - status and metrics: [`problem`], [`stats`].
+//! - status and metrics: [`failure`], [`problem`], [`stats`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod address;
@@ -16,6 +16,7 @@ pub mod caller;
 pub mod codec;
 pub mod cron;
 pub mod delivery;
+pub mod failure;
 pub mod freeze;
 pub mod function;
 pub mod id;

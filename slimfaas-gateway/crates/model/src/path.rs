@@ -8,26 +8,30 @@ use std::borrow::Cow;
 
 use super::percent;
 
-/// A path prefix that matches whole segments: `/admin` covers `/admin` and `/admin/x`, not `/administrator`.
+/// The path of a visibility rule. `/admin` covers `/admin` and `/admin/x`. In a private rule it also covers
+/// `/admin.json` and `/administrator`, as in SlimFaas (.NET), unless it is written with a trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathPrefix {
     /// The prefix as written, without dot segments and trailing slashes; empty for `/`.
     text: String,
     /// The prefix, decoded and case-folded like [`RequestPath::names`].
     names: String,
+    /// True if a slash follows the last segment, which must then match as a whole.
+    has_trailing_slash: bool,
 }
 
 impl PathPrefix {
     /// Parses a prefix, with or without the leading slash. The empty prefix and `/` cover every path.
     pub fn new(text: &str) -> Self {
         let names = resolve(&String::from_utf8_lossy(&decode(text)));
-        Self { text: resolve(text), names: fold(names) }
+        let has_trailing_slash = text.ends_with('/') && !names.is_empty();
+        Self { text: resolve(text), names: fold(names), has_trailing_slash }
     }
 }
 
 impl std::fmt::Display for PathPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.text.is_empty() { "/" } else { &self.text })
+        write!(f, "{}{}", self.text, if self.text.is_empty() || self.has_trailing_slash { "/" } else { "" })
     }
 }
 
@@ -54,15 +58,16 @@ impl<'a> RequestPath<'a> {
         Self { raw: path, names: Some(Cow::Borrowed(path)) }
     }
 
-    /// Returns whether any server could resolve this path below `prefix`.
+    /// Returns whether any server could resolve this path to one that starts with the text of `prefix`.
     pub fn may_be_below(&self, prefix: &PathPrefix) -> bool {
         self.names.as_ref().is_none_or(|names| {
             let (start, rest) = names.as_bytes().split_at_checked(prefix.names.len()).unwrap_or_default();
-            start.eq_ignore_ascii_case(prefix.names.as_bytes()) && matches!(rest, [] | [b'/', ..])
+            start.eq_ignore_ascii_case(prefix.names.as_bytes())
+                && (!prefix.has_trailing_slash || matches!(rest, [] | [b'/', ..]))
         })
     }
 
-    /// Returns whether every server resolves this path below `prefix`.
+    /// Returns whether every server resolves this path below the whole segments of `prefix`.
     pub fn is_below(&self, prefix: &PathPrefix) -> bool {
         let rest = self.raw.strip_prefix(&prefix.text);
         self.names.is_some() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -167,8 +172,9 @@ fn resolve(path: &str) -> String {
 
 /// Folds the case of all but pure ASCII names, which are compared without case.
 fn fold(names: String) -> String {
-    // Upper case first: some letters share an upper case but not a lower case.
-    if names.is_ascii() { names } else { names.to_uppercase().to_lowercase() }
+    // Upper case first: some letters share an upper case but not a lower case. Letter by letter, because
+    // `str::to_lowercase` spells a sigma differently at the end of a prefix.
+    if names.is_ascii() { names } else { names.to_uppercase().chars().flat_map(char::to_lowercase).collect() }
 }
 
 #[cfg(test)]
@@ -195,11 +201,19 @@ mod tests {
         check("/a/b", "/a/b/caf%C3%A9", CERTAIN);
         check("/", "/", CERTAIN);
         check("/", "/anything%20else", CERTAIN);
-        check("/admin", "/administrator", NO);
         check("/admin", "/adm", NO);
         check("/admin", "/x/admin", NO);
-        check("/admin", "/admin.html", NO);
         check("/a/b", "/a", NO);
+    }
+
+    #[test]
+    fn a_longer_segment_is_possible_unless_the_prefix_ends_with_a_slash() {
+        for path in ["/administrator", "/admin.json", "/ADMIN2/x", "/%61dmin-x", "/admin%20"] {
+            check("/admin", path, POSSIBLE);
+            check("/admin/", path, NO);
+        }
+        check("/admin/", "/admin", CERTAIN);
+        check("/aς", "/a%CF%82b", POSSIBLE);
     }
 
     #[test]

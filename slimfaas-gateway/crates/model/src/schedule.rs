@@ -1,4 +1,4 @@
-//! Times of day at which a function wakes or its inactivity timeout changes.
+//! Times of day at which a function wakes or its inactivity timeout and minimum replicas change.
 
 use std::time::Duration;
 
@@ -12,15 +12,26 @@ pub struct Schedule {
     pub zone: Tz,
     /// Times of day that count as a call. Sorted and unique.
     pub wake_ups: Vec<NaiveTime>,
-    /// Inactivity timeouts from a time of day on. Sorted, one per time.
-    pub idle_timeouts: Vec<ScheduledTimeout>,
+    /// The entries of `ScaleDownTimeout`. Sorted, one per time.
+    pub entries: Vec<ScheduleEntry>,
 }
 
-/// An idle timeout that applies from a time of day on.
+/// Settings that apply from a time of day on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScheduledTimeout {
-    /// Local time at which the timeout takes effect.
+pub struct ScheduleEntry {
+    /// Local time at which the entry takes effect.
     pub from: NaiveTime,
+    /// The settings that the entry replaces.
+    pub overrides: ScheduleOverrides,
+}
+
+/// Replacements for a function's annotations; `None` keeps the annotation's value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScheduleOverrides {
     /// Time without a call after which the function scales down.
-    pub timeout: Duration,
+    pub idle_timeout: Option<Duration>,
+    /// Replicas that keep running without calls.
+    pub replicas_min: Option<u32>,
+    /// Minimum replicas while the function is in use.
+    pub replicas_at_start: Option<u32>,
 }

@@ -63,6 +63,20 @@ pub struct FunctionSpec {
 const BY_DEMAND_MAX: u32 = 10;
 
 impl FunctionSpec {
+    /// Lists the pairs of `replicas_min` and `replicas_at_start`: the function's own, and those of its schedule.
+    pub fn minimums(&self) -> impl Iterator<Item = (u32, u32)> {
+        let (idle, active) = (self.replicas_min, self.replicas_at_start);
+        let scheduled = self.schedule.iter().flat_map(|schedule| &schedule.entries).map(move |entry| {
+            (entry.overrides.replicas_min.unwrap_or(idle), entry.overrides.replicas_at_start.unwrap_or(active))
+        });
+        scheduled.chain([(idle, active)])
+    }
+
+    /// Returns the ready replicas from which dependents may start: a count that a wake reaches at any time of day.
+    pub fn replicas_to_be_ready(&self) -> u32 {
+        self.minimums().map(|(_, active)| active).min().unwrap_or(0).max(1)
+    }
+
     /// Returns whether any path is restricted to internal callers.
     pub fn has_private_paths(&self) -> bool {
         self.default_visibility == Visibility::Private
@@ -112,13 +126,35 @@ impl Default for FunctionSpec {
     }
 }
 
-/// Limits on concurrent requests. `None` means no limit for synchronous calls, and 10 for asynchronous ones.
+/// Default of both concurrency limits, for asynchronous requests only, as in SlimFaas (.NET).
+pub const CONCURRENCY_DEFAULT: u32 = 10;
+
+/// Limits on concurrent asynchronous requests. `None` means [`CONCURRENCY_DEFAULT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ConcurrencyLimits {
     /// Maximum requests in flight to all pods together.
     pub per_function: Option<u32>,
     /// Maximum requests in flight to one pod.
     pub per_pod: Option<u32>,
+    /// Synchronous calls and events share the limits that are set.
+    pub includes_synchronous: bool,
+}
+
+impl ConcurrencyLimits {
+    /// Returns the limits that need permits. The queue limits the total of asynchronous requests by itself, but does
+    /// not choose their pods.
+    pub fn needing_permits(self) -> Self {
+        if self.includes_synchronous {
+            return self;
+        }
+        let total = self.per_function.unwrap_or(CONCURRENCY_DEFAULT);
+        Self { per_function: None, per_pod: self.per_pod.filter(|per_pod| *per_pod < total), ..self }
+    }
+
+    /// Returns whether either limit is set.
+    pub fn is_set(self) -> bool {
+        self.per_function.is_some() || self.per_pod.is_some()
+    }
 }
 
 /// One name of `SlimFaas/DependsOn`.

@@ -126,13 +126,14 @@ async fn attempt(
     let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);
     for _ in 0..CONNECT_ATTEMPTS_MAX {
         let Some(function) = table.view().function(id).map(Arc::clone) else { return Delivered::Unsent };
-        if function.endpoints.is_empty() {
+        if !function.is_serving {
             return Delivered::Unsent;
         }
         let now = Tick::of(clock::now());
         function.live.note_call(now);
         let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
-        let slot = slot::acquire(table, &function, now, limits.waiting_per_function, slot_timeout).await;
+        let kind = slot::SlotUse::Asynchronous;
+        let slot = slot::acquire(table, &function, kind, now, limits.waiting_per_function, slot_timeout).await;
         let Ok(Some(slot)) = slot else { return Delivered::Unsent };
         if let Some(trace) = trace {
             trace.sent_to(&slot.endpoint);

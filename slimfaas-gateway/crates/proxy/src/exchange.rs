@@ -26,7 +26,7 @@ pub(crate) async fn send(
 ) -> Result<CompleteResponse, ForwardFailure> {
     let deadline = clock::now() + timeout;
     let head = request.head();
-    let base_path = endpoint.base_path.as_deref().unwrap_or_default();
+    let base_path = endpoint.url.path.as_deref().unwrap_or_default();
     let mut followed: Vec<Uri> = Vec::new();
     let mut response = round_trip(pool, endpoint, request.again(), deadline).await?;
     let redirect_error = loop {

@@ -442,7 +442,7 @@ impl H1Request for FastPathOffer {
 
     fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
         let mut head = BytesMut::with_capacity(512);
-        self.request.write_head(&endpoint.authority, endpoint.base_path.as_deref().unwrap_or_default(), &mut head);
+        self.request.write_head(&endpoint.authority, endpoint.url.path.as_deref().unwrap_or_default(), &mut head);
         match self.rest.take() {
             None => H1Upload::whole(head, self.body.clone()),
             Some(mut rest) => {

@@ -77,15 +77,29 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Headers that only the gateway sends to functions, such as `SlimFaas-Element-Id` and `X-SlimFaas-Job`. Also with
-/// underscores, which CGI and WSGI servers do not distinguish from hyphens.
+/// Headers that clients cannot send to functions: functions trust them to come from this gateway or from SlimFaas
+/// (.NET), or they are addressed to the gateway.
+const RESERVED: [&str; 9] = [
+    "slimfaas-element-id",
+    "slimfaas-try-number",
+    "slimfaas-last-try",
+    "slimfaas-stream-name",
+    "slimfaas-stream-message-id",
+    "slimfaas-dashboard",
+    "slimfaas-authorization",
+    "x-slimfaas-job",
+    "x-slimfaas-job-signature",
+];
+
+/// Returns whether a lower-case name is in [`RESERVED`]. Any punctuation counts as a hyphen, since CGI, WSGI and PHP
+/// servers do not distinguish them.
 pub(crate) fn is_reserved(name: &[u8]) -> bool {
     // The cheap test excludes nearly all headers.
-    if !matches!(name, [b's' | b'x', ..]) {
+    if !matches!(name, [b's', b'l', ..] | [b'x', _, b's', b'l', ..]) {
         return false;
     }
-    let name = name.strip_prefix(b"x-").or_else(|| name.strip_prefix(b"x_")).unwrap_or(name);
-    matches!(name.strip_prefix(b"slimfaas"), Some([b'-' | b'_', ..]))
+    let hyphenated = name.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' });
+    RESERVED.iter().any(|reserved| reserved.bytes().eq(hyphenated.clone()))
 }
 
 fn remove_all(headers: &mut HeaderMap, is_forbidden: impl Fn(&HeaderName) -> bool) {
@@ -289,7 +303,9 @@ mod tests {
             ("slimfaas-element-id", true),
             ("slimfaas_last_try", true),
             ("x-slimfaas-job", true),
-            ("x_slimfaas-anything", true),
+            ("x_slimfaas.job", true),
+            ("x-slimfaas-benchmark-run-id", false),
+            ("slimfaas-tenant", false),
             ("slimfaas", false),
             ("x-slimfaast", false),
             ("my-slimfaas-id", false),

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use slimfaas_runtime::net::TcpStream;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 /// Size of a read buffer in bytes: a body of 64 KiB with its head.
@@ -48,6 +48,18 @@ impl ReadBuffers {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         ready!(stream.poll_read_ready(cx))?;
+        self.poll_fill(stream, input, limit, cx)
+    }
+
+    /// Reads like [`Self::poll_read`], from a stream that cannot report whether it has data.
+    #[inline]
+    pub(crate) fn poll_fill(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        input: &mut BytesMut,
+        limit: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         if input.is_empty() {
             self.release(input);
             *input = self.take();

@@ -58,7 +58,8 @@ use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock::{Instant, Tick};
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Function;
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
@@ -77,7 +78,7 @@ use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::{FunctionCall, Route};
-use crate::slot::Slot;
+use crate::slot::{Slot, SlotUse};
 use crate::streams::{Stream, StreamExecutor};
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Offer, Outbound, UpstreamResponse};
@@ -102,6 +103,8 @@ pub struct Gateway {
     pub events: Arc<publish::Events>,
     /// Memory for bodies that are buffered before they are forwarded or stored.
     pub body_memory: Arc<BodyMemory>,
+    /// Opens connections to functions and event targets.
+    pub connector: Arc<UpstreamConnector>,
     /// Trusted origins and host names.
     pub pages: Pages,
     /// Enables [`fast_path`].
@@ -134,6 +137,9 @@ pub(crate) struct Core {
 /// Connection attempts per request, and the pause after all endpoints have refused.
 const CONNECT_ATTEMPTS_MAX: u32 = 10;
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Pause between further connection attempts while a Service does not route to its ready pods yet.
+const SERVICE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Serves a request up to the head of its response. The body and the outcome outlive this call. `stream` is set for
 /// HTTP/2.
@@ -302,15 +308,17 @@ async fn forward<R: Offer>(
     let mut attempts = 0;
     let mut cold_start = None;
     loop {
-        let (waiting_max, timeout) = (limits.waiting_per_function, function.spec.sync_calls.http_timeout);
-        let ready = wake::ready(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await?;
+        let waiting_max = limits.waiting_per_function;
+        let timeout = limits.wake_timeout.unwrap_or(function.spec.sync_calls.http_timeout);
+        let ready = wake::ready::<true>(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await?;
         function = ready.function;
         trace::ready(gateway, trace, ready.cold_start.as_deref());
         if let Some(started) = ready.cold_start {
             gateway.stats.started_cold(&started);
             cold_start = Some(started);
         }
-        let slot = slot::acquire(&gateway.table, &function, now, waiting_max, limits.slot_timeout).await?;
+        let kind = SlotUse::Synchronous;
+        let slot = slot::acquire(&gateway.table, &function, kind, now, waiting_max, limits.slot_timeout).await?;
         if let Some(slot) = slot {
             let timeout = function.spec.sync_calls.http_timeout;
             let was_frozen =
@@ -329,11 +337,15 @@ async fn forward<R: Offer>(
                 Err(failure) => return Err(failure),
             }
             attempts += 1;
-            if attempts >= CONNECT_ATTEMPTS_MAX {
-                return Err(ForwardFailure::Unsent(request));
-            }
+            let is_lagging = slot.endpoint.is_lagging();
+            let _waiting = is_lagging.then(|| wake::WaitingRequest::enter(&function, waiting_max)).transpose()?;
             drop(slot);
-            if attempts as usize >= function.endpoints.len() {
+            if attempts >= CONNECT_ATTEMPTS_MAX {
+                if !is_lagging || Tick::of(clock::now()) >= now + limits.wake_timeout.unwrap_or(timeout) {
+                    return Err(ForwardFailure::Unsent(request));
+                }
+                tokio::time::sleep(SERVICE_PAUSE).await;
+            } else if attempts as usize >= function.endpoints.len() {
                 // All endpoints refused: the view is about to change, or the function is overloaded.
                 let _changed = tokio::time::timeout(CONNECT_PAUSE, function.live.changed()).await.is_ok();
             }

@@ -61,7 +61,8 @@ pub fn run(
     let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
     runtime.block_on(async move {
         let buffers = Rc::<ReadBuffers>::default();
-        let pool = Pool::new(pool_limits(&gateway.limits, idle_upstream_max), Rc::clone(&buffers));
+        let connector = Arc::clone(&gateway.connector);
+        let pool = Pool::new(pool_limits(&gateway.limits, idle_upstream_max), Rc::clone(&buffers), connector);
         let streams = StreamExecutor::default();
         let servers = [1, H2_NARROWER].map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
         let core = Rc::new(Core { gateway, pool, streams, buffers, date: HttpDate::default() });

@@ -80,6 +80,15 @@ impl OwnRequest<'_> {
         self.connection.caller(self.head).await
     }
 
+    /// Returns whether the gateway runs in local mode and the request comes from the same machine: neither from a page
+    /// of another origin, nor through a proxy or tunnel that announces itself.
+    pub fn is_from_local_user(&self) -> bool {
+        self.pages().checks_all()
+            && self.connection.peer.ip().to_canonical().is_loopback()
+            && !["forwarded", "x-forwarded-for"].into_iter().any(|name| self.head.headers.contains_key(name))
+            && self.pages().check_administration(self.head).is_ok()
+    }
+
     /// Returns the checks against cross-site requests.
     pub fn pages(&self) -> &Pages {
         &self.connection.core.gateway.pages

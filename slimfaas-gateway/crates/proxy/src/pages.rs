@@ -159,7 +159,7 @@ fn without_port(host: &str) -> &str {
 /// Following a link is allowed.
 fn is_embedded(headers: &HeaderMap) -> bool {
     let is = |name: &HeaderName, value: &str| headers.get(name).is_some_and(|found| found == value);
-    is(&FETCH_SITE, "cross-site") && !is(&FETCH_DEST, "document")
+    is(&FETCH_SITE, "cross-site") && !is(&FETCH_DEST, "document") && !headers.contains_key(header::ORIGIN)
 }
 
 #[cfg(test)]
@@ -269,6 +269,8 @@ mod tests {
             (&[own, ("origin", "http://localhost:5173")], listed(&["http://localhost:5173"]), Ok(())),
             (&[own, ("origin", "https://evil.example")], listed(&[]), foreign),
             (&[own, ("origin", "https://evil.example")], CorsOrigins::Any, Ok(())),
+            (&[own, embedded, ("origin", "http://127.0.0.1:5173")], listed(&["http://127.0.0.1:5173"]), Ok(())),
+            (&[own, embedded, ("origin", "https://evil.example")], listed(&[]), foreign),
             (&[own, embedded, ("sec-fetch-dest", "image")], listed(&[]), foreign),
             (&[own, embedded, ("sec-fetch-dest", "empty")], listed(&[]), foreign),
             (&[own, embedded, ("sec-fetch-dest", "document")], listed(&[]), Ok(())),

@@ -211,10 +211,8 @@ impl Events {
 
 impl ExternalTarget {
     fn new(target: &EventTarget) -> Self {
-        let EventTarget { event, visibility, address, base_path } = target;
-        // For reports and logs, without the path, which may be a secret.
-        let shown = Arc::from(format!("http://{address}"));
-        let endpoint = Endpoint::new(&shown, address.clone(), base_path.clone(), UpstreamProtocol::Http1);
+        let EventTarget { event, visibility, url } = target;
+        let endpoint = Endpoint::new(&url.origin().into(), url.clone(), UpstreamProtocol::Http1);
         Self { event: event.clone(), visibility: *visibility, endpoint: Arc::new(endpoint) }
     }
 }
@@ -237,7 +235,7 @@ impl Drop for Publishing {
 enum DeliveryTarget {
     Replica(Arc<Function>, Arc<Endpoint>),
     External(Arc<Endpoint>),
-    /// The function has no replica.
+    /// The function has no replica, or waits for a dependency.
     Asleep(Arc<Function>),
 }
 

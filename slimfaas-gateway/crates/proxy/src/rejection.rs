@@ -55,6 +55,8 @@ pub enum Rejection {
         /// The timeout that expired.
         after: Duration,
     },
+    /// The function has no replica and is known to be unable to start. The cause is not disclosed to callers.
+    StartFailed,
     /// No slot of the function became free in time.
     SlotTimeout {
         /// The timeout that expired.
@@ -142,6 +144,7 @@ impl Rejection {
             Self::TooManyAsyncConnections => ("too-many-connections", StatusCode::TOO_MANY_REQUESTS, Client, Some(1)),
             Self::TooManyWaiting { .. } => ("too-many-waiting", UNAVAILABLE, Gateway, Some(5)),
             Self::WakeTimeout { .. } => ("wake-timeout", UNAVAILABLE, Gateway, Some(5)),
+            Self::StartFailed => ("start-failed", UNAVAILABLE, Function, Some(10)),
             Self::SlotTimeout { .. } => ("slot-timeout", UNAVAILABLE, Gateway, Some(5)),
             Self::QueueFull { .. } => ("queue-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(5)),
             Self::InvalidEvent(_) => ("invalid-event", StatusCode::BAD_REQUEST, Client, None),
@@ -198,6 +201,7 @@ impl Rejection {
             }
             Self::TooManyWaiting { limit } => format!("{limit} requests are already waiting for this function"),
             Self::WakeTimeout { after } => format!("the function did not become ready within {after:?}"),
+            Self::StartFailed => "the function cannot start: run `slimfaas why` for the reason".to_owned(),
             Self::SlotTimeout { after } => {
                 format!("the function's concurrency limit was reached for {after:?}")
             }

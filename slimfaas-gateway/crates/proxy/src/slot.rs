@@ -1,7 +1,7 @@
 //! Slots: permission to have one request in flight, for a function and for one of its endpoints.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
@@ -14,7 +14,22 @@ use slimfaas_table::view::{Endpoint, Function};
 use crate::rejection::Rejection;
 use crate::wake::WaitingRequest;
 
-/// The guard of a request in flight: an endpoint, and permits if the function has concurrency limits.
+/// The kind of request that takes a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotUse {
+    /// A synchronous call or an event. Concurrency limits apply only with `SlimFaas/LimitSynchronousCalls`.
+    Synchronous,
+    /// The delivery of a queued request.
+    Asynchronous,
+}
+
+impl SlotUse {
+    fn needs_permit(self, function: &Function) -> bool {
+        function.spec.concurrency.includes_synchronous || self == Self::Asynchronous && function.is_limited()
+    }
+}
+
+/// The guard of a request in flight: an endpoint, and permits if concurrency limits apply to the request.
 pub struct Slot {
     /// The endpoint to send the request to.
     pub endpoint: Arc<Endpoint>,
@@ -23,6 +38,7 @@ pub struct Slot {
     live: Arc<Live>,
     /// The function scales by demand.
     is_measured: bool,
+    has_permits: bool,
 }
 
 impl Drop for Slot {
@@ -32,8 +48,12 @@ impl Drop for Slot {
         }
         self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
         self.live.in_flight.fetch_sub(1, Ordering::SeqCst);
-        self.live.slot_queue.notify_head();
-        self.endpoint.deliveries.slot_freed();
+        if self.has_permits {
+            self.endpoint.permits.used.fetch_sub(1, Ordering::SeqCst);
+            self.live.permits.used.fetch_sub(1, Ordering::SeqCst);
+            self.live.slot_queue.notify_head();
+            self.endpoint.deliveries.slot_freed();
+        }
     }
 }
 
@@ -56,12 +76,12 @@ pub(crate) async fn acquire_at(
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
     let take_now = || match table.view().function(id) {
-        Some(function) => Ok(take(function, || Some(endpoint))),
+        Some(function) => Ok(take(table, function, SlotUse::Synchronous.needs_permit(function), Some(endpoint))),
         None => Err(Rejection::FunctionRemoved),
     };
     let queued = async {
         let Some(function) = table.view().function(id).cloned() else { return Err(Rejection::FunctionRemoved) };
-        if function.live.slot_queue.is_empty() {
+        if !SlotUse::Synchronous.needs_permit(&function) || function.live.slot_queue.is_empty() {
             match take_now()? {
                 Ok(slot) => return Ok(Some(slot)),
                 Err(NoSlot::Gone) => return Ok(None),
@@ -99,12 +119,14 @@ pub(crate) async fn acquire_at(
 pub async fn acquire(
     table: &Table,
     function: &Function,
+    kind: SlotUse,
     now: Tick,
     waiting_max: u32,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
-    if function.live.slot_queue.is_empty() {
-        match take(function, || least_loaded(function, now)) {
+    let is_limited = kind.needs_permit(function);
+    if !is_limited || function.live.slot_queue.is_empty() {
+        match take(table, function, is_limited, least_loaded(function, is_limited, now)) {
             Ok(slot) => return Ok(Some(slot)),
             // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
@@ -119,7 +141,8 @@ pub async fn acquire(
             waiter.notified().await;
             let view = table.view();
             let Some(current) = view.function(&function.id) else { return Err(Rejection::FunctionRemoved) };
-            match take(current, || least_loaded(current, now)) {
+            let is_limited = kind.needs_permit(current);
+            match take(table, current, is_limited, least_loaded(current, is_limited, now)) {
                 Ok(mut slot) => {
                     slot.was_queued = true;
                     return Ok(Some(slot));
@@ -132,34 +155,50 @@ pub async fn acquire(
     tokio::time::timeout(timeout, queued).await.map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
-/// Takes a slot of the function, and of the endpoint that `choose` returns.
-fn take<'f>(function: &'f Function, choose: impl FnOnce() -> Option<&'f Arc<Endpoint>>) -> Result<Slot, NoSlot> {
-    let (limits, live) = (function.spec.concurrency, &function.live);
-    if !raise(&live.in_flight, limits.per_function.map(|_| &live.permits), live) {
-        return Err(NoSlot::FunctionBusy);
+/// Takes a slot of the function and of the endpoint, with permits if the request `is_limited`.
+fn take(
+    table: &Table,
+    function: &Function,
+    is_limited: bool,
+    endpoint: Option<&Arc<Endpoint>>,
+) -> Result<Slot, NoSlot> {
+    let endpoint = endpoint.ok_or(NoSlot::Gone)?;
+    if is_limited {
+        take_permits(table, function, endpoint)?;
     }
-    let endpoint = choose();
-    if let Some(endpoint) = endpoint
-        && raise(&endpoint.in_flight, limits.per_pod.map(|_| &endpoint.permits), live)
-    {
-        let is_measured = function.spec.scales_by_demand().is_some();
-        if is_measured {
-            live.work.begin();
-        }
-        let slot = Slot { endpoint: Arc::clone(endpoint), was_queued: false, live: Arc::clone(live), is_measured };
-        // After raising the counter: clusters retire an endpoint first and read its counter then.
-        return if slot.endpoint.is_retired() { Err(NoSlot::Gone) } else { Ok(slot) };
+    let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
+    live.in_flight.fetch_add(1, Ordering::SeqCst);
+    endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
+    let is_measured = function.spec.scales_by_demand().is_some();
+    if is_measured {
+        live.work.begin();
     }
-    live.in_flight.fetch_sub(1, Ordering::SeqCst);
-    Err(if endpoint.is_some() { NoSlot::EndpointBusy } else { NoSlot::Gone })
+    let slot = Slot { endpoint, was_queued: false, live, is_measured, has_permits: is_limited };
+    // After raising the counter: clusters retire an endpoint first and read its counter then.
+    if slot.endpoint.is_retired() { Err(NoSlot::Gone) } else { Ok(slot) }
 }
 
-/// Increments `counter` unless that exceeds the permits of this gateway.
-fn raise(counter: &AtomicU32, permits: Option<&Permits>, live: &Live) -> bool {
-    let Some(permits) = permits else {
+/// Counts a request against the limits of the function and of the endpoint, or against neither.
+#[inline(never)]
+fn take_permits(table: &Table, function: &Function, endpoint: &Endpoint) -> Result<(), NoSlot> {
+    let (limits, live) = (function.spec.concurrency.needing_permits(), &function.live);
+    if !table.has_lease() || !raise(&live.permits, limits.per_function.is_some(), live) {
+        return Err(NoSlot::FunctionBusy);
+    }
+    if !raise(&endpoint.permits, limits.per_pod.is_some(), live) {
+        live.permits.used.fetch_sub(1, Ordering::SeqCst);
+        return Err(NoSlot::EndpointBusy);
+    }
+    Ok(())
+}
+
+/// Counts one more permit as used, unless the limit `is_set` and this gateway has no free permit.
+fn raise(permits: &Permits, is_set: bool, live: &Live) -> bool {
+    let counter = &permits.used;
+    if !is_set {
         counter.fetch_add(1, Ordering::SeqCst);
         return true;
-    };
+    }
     let below = |count| (count < permits.usable()).then_some(count + 1);
     match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
         Ok(former) if former < permits.usable() => true,
@@ -175,16 +214,16 @@ fn raise(counter: &AtomicU32, permits: Option<&Permits>, live: &Live) -> bool {
 
 /// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently refused a connection
 /// come last.
-fn least_loaded(function: &Function, now: Tick) -> Option<&Arc<Endpoint>> {
+fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc<Endpoint>> {
     let endpoints = &function.endpoints;
     if let [only] = &**endpoints {
         return Some(only);
     }
     let start = function.live.rotation.fetch_add(1, Ordering::Relaxed) as usize;
-    let is_limited = function.spec.concurrency.per_pod.is_some();
+    let is_limited = is_limited && function.spec.concurrency.per_pod.is_some();
     let load = |endpoint: &Endpoint| {
         let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
-        let is_full = is_limited && in_flight >= endpoint.permits.usable();
+        let is_full = is_limited && endpoint.permits.is_exhausted();
         (endpoint.is_retired(), is_full, endpoint.avoided_until() > now, in_flight)
     };
     (0..endpoints.len())

@@ -128,7 +128,7 @@ impl Offer for Box<Outbound> {
     }
 
     async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
-        if let Some(base) = endpoint.base_path.as_ref().filter(|_| !self.is_redirected) {
+        if let Some(base) = endpoint.url.path.as_ref().filter(|_| !self.is_redirected) {
             // The target without a base path is kept for the next endpoint.
             let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
             match headers::below(base, inner) {

@@ -125,7 +125,7 @@ mod tests {
         let admin = spec(Public, &[(Public, "/admin/open"), (Private, "/admin")]);
         for (path, expected) in [
             ("/", Public),
-            ("/administrator", Public),
+            ("/administrator", Private),
             ("/admin", Private),
             ("/admin/", Private),
             ("/admin/open", Public),
@@ -249,7 +249,10 @@ mod tests {
 
     /// The visibility of a file by its exact name.
     fn of_file(spec: &FunctionSpec, file: &str) -> Visibility {
-        let covers = |rule: &&PathRule| format!("{file}/").starts_with(&format!("{}/", rule.prefix));
+        let covers = |rule: &&PathRule| match rule.visibility {
+            Visibility::Private => file.starts_with(&rule.prefix.to_string()),
+            Visibility::Public => format!("{file}/").starts_with(&format!("{}/", rule.prefix)),
+        };
         spec.path_rules.iter().find(covers).map_or(spec.default_visibility, |rule| rule.visibility)
     }
 
@@ -279,6 +282,7 @@ mod tests {
             use Visibility::{Private, Public};
             for spec in [
                 spec(Public, &[(Private, "/admin")]),
+                spec(Public, &[(Private, "/admin/")]),
                 spec(Private, &[(Public, "/open")]),
                 spec(Public, &[(Public, "/admin/open"), (Private, "/admin")]),
                 spec(Private, &[(Private, "/open/admin"), (Public, "/open")]),

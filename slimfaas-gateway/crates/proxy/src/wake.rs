@@ -38,24 +38,29 @@ pub(crate) struct Ready {
     pub(crate) cold_start: Option<Box<ColdStart>>,
 }
 
-/// Returns the function once it has an endpoint; wakes it and waits up to `after` if necessary.
-pub(crate) async fn ready(
+/// Returns the function once it is serving; wakes it and waits up to `after` if necessary.
+/// With `FAIL_FAST`, the wait also ends once the function is known to be broken; the call still counts as demand.
+pub(crate) async fn ready<const FAIL_FAST: bool>(
     table: &Table,
     wake: &dyn Wake,
     function: Arc<Function>,
     waiting_max: u32,
     after: Duration,
 ) -> Result<Ready, Rejection> {
-    if !function.endpoints.is_empty() {
+    if function.is_serving {
         return Ok(Ready { function, cold_start: None });
     }
     let started = clock::now();
     let waiting = WaitingRequest::enter(&function, waiting_max)?;
     wake.wake(&function, Tick::of(started));
-    let ready = tokio::time::timeout_at(started + after, endpoint(table, &function))
+    let ready = tokio::time::timeout_at(started + after, endpoint(table, &function, FAIL_FAST))
         .await
         .map_err(|_elapsed| Rejection::WakeTimeout { after })??;
     drop(waiting);
+    if !function.endpoints.is_empty() {
+        // The request waited for a dependency only.
+        return Ok(Ready { function: ready, cold_start: None });
+    }
     let now = clock::now();
     function.live.cold_starts.record(now.duration_since(started));
     let waited = function.live.start.receipt(started, now);
@@ -63,14 +68,15 @@ pub(crate) async fn ready(
     Ok(Ready { function: ready, cold_start: Some(Box::new(waited)) })
 }
 
-async fn endpoint(table: &Table, function: &Function) -> Result<Arc<Function>, Rejection> {
+async fn endpoint(table: &Table, function: &Function, fail_fast: bool) -> Result<Arc<Function>, Rejection> {
     loop {
         let changed = function.live.changed();
         tokio::pin!(changed);
         changed.as_mut().enable();
         match table.view().function(&function.id) {
             None => return Err(Rejection::FunctionRemoved),
-            Some(now) if !now.endpoints.is_empty() => return Ok(Arc::clone(now)),
+            Some(now) if now.is_serving => return Ok(Arc::clone(now)),
+            Some(now) if fail_fast && now.live.is_broken() => return Err(Rejection::StartFailed),
             Some(_) => {}
         }
         changed.await;

@@ -4,6 +4,7 @@ pub mod client;
 pub mod connections;
 pub mod https;
 pub mod socket_options;
+pub mod upstream;
 
 use std::io;
 use std::net::SocketAddr;

@@ -3,14 +3,16 @@
 //! A function is needed while requests wait for it, or if it was used less than its inactivity timeout ago; uses
 //! include those of its dependents, transitively, and its schedule. Needed: at least `ReplicasAtStart`, more if its
 //! owner asked for more. Not needed: `ReplicasMin`. Replicas are only ever added once what the function depends on is
-//! ready.
+//! ready. Replicas in their grace period (see `changes`) are not removed.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::schedule::ScheduleOverrides;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::demand::{DemandSummary, Needed};
@@ -59,13 +61,37 @@ pub(crate) struct ScaleInput<'a> {
     pub expected: Option<ExpectedCall>,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
+    /// The grace period after a start, or after a scale-up by another client.
+    pub grace: Option<GracePeriod>,
+    /// Time for which a wake keeps waiting for the function's dependencies.
+    pub pending_wake: Option<Duration>,
+}
+
+/// A period in which a function keeps its replicas although it is not in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct GracePeriod {
+    /// Remaining time; never zero.
+    pub left: Duration,
+    /// Replicas that another client asked for, which the demand rule and triggers keep too.
+    pub replicas: u32,
+}
+
+/// Another client repeatedly reverts the gateway's replica count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaConflict {
+    /// The client's field manager, if the cluster has recorded one.
+    pub manager: Option<Arc<str>>,
+    /// The count that the client last set.
+    pub replicas: u32,
+    /// Time until the gateway may act on its decision; `None`: at once.
+    pub backoff: Option<Duration>,
 }
 
 /// The [`crate::schedule::ScheduleOutcome`], as durations from or to this moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScheduleAges {
     pub since_wake: Option<Duration>,
-    pub idle_timeout: Option<Duration>,
+    pub overrides: ScheduleOverrides,
     pub change_in: Option<Duration>,
 }
 
@@ -99,6 +125,12 @@ pub struct Decision {
     pub idle_timeout: Duration,
     /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
     pub demand: Option<(u32, DemandSummary)>,
+    /// The schedule's replacement for `ReplicasMin`, if one applied.
+    pub scheduled_min: Option<u32>,
+    /// Requests must wait for a dependency, even if replicas are ready.
+    pub holds_requests: bool,
+    /// The conflict with another writer of the replica count, if there is one.
+    pub conflict: Option<ReplicaConflict>,
 }
 
 /// The reason for a function's number of replicas.
@@ -122,6 +154,8 @@ pub enum Reason {
     NeverCalled,
     /// The function was running when first seen. Its last call is unknown, so it gets one inactivity timeout.
     FoundRunning,
+    /// The function is still starting, or its new replicas became ready within its inactivity timeout.
+    RecentStart,
     /// The function is not needed.
     #[default]
     Idle,
@@ -156,6 +190,7 @@ impl Reason {
             Self::AnyCalled => "any_called",
             Self::NeverCalled => "never_called",
             Self::FoundRunning => "found_running",
+            Self::RecentStart => "recent_start",
             Self::Idle => "idle",
             Self::ReplicasMin => "replicas_min",
             Self::Frozen => "frozen",
@@ -185,14 +220,14 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
     let requested = reading.replicas_requested;
     // An autoscaler with a minimum would raise a lower number at once.
     let autoscaler_min = reading.autoscaler.map_or(0, |autoscaler| autoscaler.replicas_min);
-    let floor = replicas_when_needed(reading.spec).max(autoscaler_min);
+    let floor = reading.replicas_when_needed().max(autoscaler_min);
     let need = reading.need();
     let needed = need.is_some();
     let demand = reading.demand.map(|demand| (demand.replicas.max(floor), demand.because));
     let demand = if needed { demand } else { demand.map(|(_, because)| (reading.replicas_when_unneeded().0, because)) };
     let autoscaler = reading.autoscaler.filter(|_| requested > 0);
     let (wanted, reason, lasts) = match (need, autoscaler, demand) {
-        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.spec.replicas_min > 0 => {
+        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.replicas_min() > 0 => {
             (requested, Reason::Autoscaler(autoscaler.clone()), None)
         }
         (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
@@ -210,14 +245,18 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
             (wanted, if is_change { reason } else { need.reason }, Some(need.lasts))
         }
         // Metrics keep a function up, or start it.
-        (None, ..) if reading.triggers.is_some_and(|wanted| wanted > reading.spec.replicas_min) => {
+        (None, ..) if reading.triggers.is_some_and(|wanted| wanted > reading.replicas_min()) => {
             (reading.triggers.unwrap_or(0), Reason::Triggers, None)
         }
         (None, ..) => reading.frozen_replicas(floor).unwrap_or_else(|| reading.replicas_when_unneeded()),
     };
+    let kept = reading.grace.map_or(0, |grace| grace.replicas.min(requested));
+    let (wanted, reason) = if wanted < kept { (kept, Reason::RecentStart) } else { (wanted, reason) };
+    let grace = reading.grace.map(|grace| grace.left);
     let may_freeze = reading.may_freeze(&reason);
-    let (needed_for, frozen_for) = if reason == Reason::Frozen { (None, lasts) } else { (lasts, None) };
-    let awaits_call = (!needed && (wanted < floor || may_freeze == MayFreeze::Yes))
+    let (needed_for, frozen_for) =
+        if reason == Reason::Frozen { (None, lasts) } else { (lasts.and(lasts.max(grace)), None) };
+    let awaits_call = (!needed && (wanted < floor || may_freeze == MayFreeze::Yes || reason == Reason::RecentStart))
         || reason == Reason::ExpectedCall
         || reading.demand.is_some_and(|demand| demand.next.is_none());
     let by_demand = reading.demand.and_then(|demand| demand.next);
@@ -228,7 +267,8 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
     let is_reported = reading.frozen.as_ref().is_some_and(|pods| pods.unreported + pods.awaited == 0);
     let frozen_recheck =
         (may_freeze != MayFreeze::No).then_some(if is_reported { FROZEN_RECHECK } else { REPORT_GRACE });
-    let next = [lasts, reading.schedule.change_in, by_demand, call_in, frozen_recheck].into_iter().flatten().min();
+    let next =
+        [lasts, grace, reading.schedule.change_in, by_demand, call_in, frozen_recheck].into_iter().flatten().min();
     let decision = Decision {
         replicas: wanted,
         reason,
@@ -239,12 +279,17 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
         may_freeze,
         idle_timeout: reading.idle_timeout(),
         demand,
+        scheduled_min: reading.schedule.overrides.replicas_min,
+        ..Decision::default()
     };
-    if wanted <= requested {
-        return decision;
-    }
+    if wanted <= requested { decision } else { unless_blocked(reading, decision) }
+}
+
+/// Postpones a scale-up while a dependency is not ready or a pod cannot be scheduled.
+fn unless_blocked(reading: &ScaleInput<'_>, decision: Decision) -> Decision {
+    let requested = reading.replicas_requested;
     if let Some(blocker) = &reading.blocked_by {
-        let next = [next, blocker.recheck()].into_iter().flatten().min();
+        let next = [decision.next, blocker.recheck()].into_iter().flatten().min();
         let reason = Reason::BlockedByDependency(blocker.clone());
         return Decision { replicas: requested, reason, next, ..decision };
     }
@@ -259,16 +304,17 @@ pub(crate) fn own(reading: &ScaleInput<'_>) -> OwnActivity {
     let busy = reading.waiting > 0 || reading.in_flight > 0;
     let since_used = reading.uses().filter_map(|(age, _)| age).min();
     let is_expected = matches!(reading.expected, Some(ExpectedCall::Now(_)));
-    let is_wanted = reading.triggers.is_some_and(|wanted| wanted > reading.spec.replicas_min);
+    let is_wanted = reading.triggers.is_some_and(|wanted| wanted > reading.replicas_min());
     let used = busy || is_expected || is_wanted || since_used.is_some_and(|age| age < reading.idle_timeout());
-    let wanted = if used { replicas_when_needed(reading.spec) } else { reading.spec.replicas_min };
+    let wanted = if used { reading.replicas_when_needed() } else { reading.replicas_min() };
     let starting = wanted > 0 && (reading.replicas_requested < wanted || reading.replicas_ready == 0);
-    OwnActivity { busy, starting, since_used }
+    let is_slow = reading.pending_wake.is_some() || (reading.grace.is_some() && reading.replicas_ready == 0);
+    OwnActivity { busy, starting: starting || is_slow, since_used }
 }
 
 /// Returns whether a call would make the function start, or need its dependencies for a start that goes on.
 pub(crate) fn would_start(reading: &ScaleInput<'_>) -> bool {
-    let is_up = reading.replicas_requested >= replicas_when_needed(reading.spec) && reading.replicas_ready > 0;
+    let is_up = reading.replicas_requested >= reading.replicas_when_needed() && reading.replicas_ready > 0;
     !is_up && !own(reading).starting
 }
 
@@ -278,17 +324,6 @@ pub(crate) fn unused_in(reading: &ScaleInput<'_>) -> Option<Duration> {
     reading.idle_timeout().checked_sub(since_used).filter(|left| !left.is_zero())
 }
 
-/// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and `ReplicasMin`, and at least
-/// one, since nothing would answer the call otherwise.
-pub(crate) fn replicas_when_needed(spec: &FunctionSpec) -> u32 {
-    spec.replicas_min.max(replicas_to_be_ready(spec))
-}
-
-/// Ready replicas from which dependents may start.
-pub(crate) fn replicas_to_be_ready(spec: &FunctionSpec) -> u32 {
-    spec.replicas_at_start.max(1)
-}
-
 struct Need {
     reason: Reason,
     /// Time for which the function stays needed without further calls.
@@ -296,8 +331,19 @@ struct Need {
 }
 
 impl ScaleInput<'_> {
-    fn idle_timeout(&self) -> Duration {
-        self.schedule.idle_timeout.unwrap_or(self.spec.idle_timeout)
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        self.schedule.overrides.idle_timeout.unwrap_or(self.spec.idle_timeout)
+    }
+
+    fn replicas_min(&self) -> u32 {
+        self.schedule.overrides.replicas_min.unwrap_or(self.spec.replicas_min)
+    }
+
+    /// Returns the minimum replicas of a needed function: the larger of `ReplicasAtStart` and `ReplicasMin`, and at
+    /// least one, since nothing would answer the call otherwise.
+    pub(crate) fn replicas_when_needed(&self) -> u32 {
+        let at_start = self.schedule.overrides.replicas_at_start.unwrap_or(self.spec.replicas_at_start);
+        at_start.max(self.replicas_min()).max(1)
     }
 
     /// Lists the function's own uses, with the age of each.
@@ -325,7 +371,9 @@ impl ScaleInput<'_> {
         }
         match self.expected {
             Some(ExpectedCall::Now(lasts)) => Some(Need { reason: Reason::ExpectedCall, lasts }),
-            Some(ExpectedCall::In(_)) | None => None,
+            Some(ExpectedCall::In(_)) | None => {
+                self.pending_wake.map(|lasts| Need { reason: Reason::RecentStart, lasts })
+            }
         }
     }
 
@@ -353,7 +401,8 @@ impl ScaleInput<'_> {
         self.frozen.as_ref().is_some_and(can)
     }
 
-    fn unused_for(&self) -> Duration {
+    /// Returns the time since the function or a dependent was last used.
+    pub(crate) fn unused_for(&self) -> Duration {
         let uses = self.uses().filter_map(|(age, _)| age).chain(self.dependents.called.as_ref().map(|(age, _)| *age));
         uses.min().unwrap_or(self.since_seen)
     }
@@ -371,11 +420,14 @@ impl ScaleInput<'_> {
 
     /// Replicas of a function that is not needed, why, and for how long.
     fn replicas_when_unneeded(&self) -> (u32, Reason, Option<Duration>) {
-        let min = self.spec.replicas_min;
-        let grace = self.idle_timeout().checked_sub(self.since_seen).filter(|left| !left.is_zero());
-        match grace {
-            Some(left) if self.since_call.is_none() && self.replicas_requested > min => {
+        let min = self.replicas_min();
+        let found = self.idle_timeout().checked_sub(self.since_seen).filter(|left| !left.is_zero());
+        match (found, self.grace) {
+            (Some(left), _) if self.since_call.is_none() && self.replicas_requested > min => {
                 (self.replicas_requested, Reason::FoundRunning, Some(left))
+            }
+            (_, Some(grace)) if self.replicas_requested > min => {
+                (self.replicas_requested, Reason::RecentStart, Some(grace.left))
             }
             _ if min > 0 && self.replicas_requested <= min => (min, Reason::ReplicasMin, None),
             _ => (min, Reason::Idle, None),

@@ -71,9 +71,9 @@ pub struct Demand {
     pub replicas_ready: u32,
     /// Usual time from a new replica's creation until it is ready; `None`: not known yet.
     pub start_up: Option<Duration>,
-    /// Concurrency limit of each replica.
+    /// Concurrency target of each replica. Synchronous calls may exceed it, and then count as backlog.
     pub slots_per_replica: Option<u32>,
-    /// Concurrency limit of the whole function.
+    /// Concurrency limit of the whole function, if it applies to all calls.
     pub slots_per_function: Option<u32>,
     /// Lower bound of the recommendation.
     pub replicas_min: u32,

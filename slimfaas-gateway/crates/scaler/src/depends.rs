@@ -43,8 +43,10 @@ pub struct Blocker {
     pub kind: BlockerKind,
 }
 
+/// The kind of a dependency that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockerKind {
+    /// Another function.
     Function,
     /// A helper process or a plain workload.
     Other,
@@ -129,7 +131,7 @@ impl DependencyGraph {
         }
     }
 
-    pub(crate) fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+    fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
         self.dependents.get(id).into_iter().flatten()
     }
 
@@ -250,7 +252,7 @@ impl DependencyGraph {
     }
 
     /// Returns whether `to`, on which `from` depends, depends on `from`.
-    fn is_circular(&self, from: &FunctionId, to: &FunctionId) -> bool {
+    pub(crate) fn is_circular(&self, from: &FunctionId, to: &FunctionId) -> bool {
         to == from || self.dependents(from).contains(to)
     }
 }

@@ -7,16 +7,20 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 
-use crate::decide::{Decision, Reason};
+use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
 use crate::depends::{Blocker, BlockerKind};
 
 /// Duration from which a failure needs attention; shorter ones are part of many starts.
-const ATTENTION_AFTER: Duration = Duration::from_secs(10);
+pub const ATTENTION_AFTER: Duration = Duration::from_secs(5);
+
+/// Duration from which a start that is merely slow needs attention, unless its callers time out earlier.
+const SLOW_ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
@@ -46,11 +50,30 @@ impl FunctionState {
     }
 }
 
+/// The kind of problem for which a function needs attention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Concern {
+    /// A dependency does not exist.
+    UnknownDependency,
+    /// A replica does not become ready.
+    StartFailure,
+    /// Another client reverts the replica count.
+    ReplicaConflict,
+    /// The cluster rejects scale requests.
+    ScaleRejected,
+    /// Queued requests have failed.
+    DeadLetters,
+    /// An annotation is invalid or missing.
+    Annotation,
+}
+
 /// The state of a function with its explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// The current state.
     pub state: FunctionState,
+    /// The most urgent problem, if the state is [`FunctionState::Attention`].
+    pub concern: Option<Concern>,
     /// The explanation, in one or two sentences.
     pub text: String,
     /// Start of the state, in Unix milliseconds; `None`: before this gateway started.
@@ -68,8 +91,6 @@ pub struct ExplainInput<'a> {
     pub spec: &'a FunctionSpec,
     /// Problems with the function's configuration.
     pub problems: &'a [Problem],
-    /// The container image, if there is one.
-    pub image: Option<&'a str>,
     /// Replicas that the workload requests.
     pub replicas_requested: u32,
     /// Replicas that can serve.
@@ -101,10 +122,8 @@ pub struct ExplainInput<'a> {
 /// The reason why a pod has not become ready since the function was last ready.
 #[derive(Clone, Copy, Debug)]
 pub struct Failure<'a> {
-    /// The reason as Kubernetes names it, such as `CrashLoopBackOff`.
-    pub reason: &'a str,
-    /// Details reported by the cluster.
-    pub message: Option<&'a str>,
+    /// The cluster's explanation.
+    pub cause: &'a StartFailure,
     /// Time since the failure began.
     pub lasts: Duration,
 }
@@ -132,19 +151,18 @@ pub struct QueueSummary {
 /// Determines the state of a function and explains it.
 pub fn explain(function: &ExplainInput<'_>) -> Explanation {
     let (state, text) = function.usual();
-    let (state, text) = match function.urgent() {
-        Some(urgent) => (FunctionState::Attention, urgent),
-        None => match function.to_do() {
-            // The normal state is still of interest.
-            Some(to_do) => (FunctionState::Attention, format!("{to_do} {text}")),
-            None => (state, text),
-        },
+    // With a less urgent problem, the normal state is still of interest.
+    let to_do = || function.to_do().map(|(concern, to_do)| (concern, format!("{to_do} {text}")));
+    let (state, concern, text) = match function.urgent().or_else(to_do) {
+        Some((concern, text)) => (FunctionState::Attention, Some(concern), text),
+        None => (state, None, text),
     };
     let failure = function.failure.filter(|_| state == FunctionState::Attention);
     let since = failure.map(|failure| failure.lasts).or(function.unchanged_for);
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Explanation {
         state,
+        concern,
         text,
         since: since.map(|age| function.now.saturating_sub(millis(age))),
         until: function.sleeps_in().map(|left| function.now.saturating_add(millis(left))),
@@ -153,32 +171,37 @@ pub fn explain(function: &ExplainInput<'_>) -> Explanation {
 
 impl ExplainInput<'_> {
     /// Explains why the function cannot have the replicas that it needs.
-    fn urgent(&self) -> Option<String> {
+    fn urgent(&self) -> Option<(Concern, String)> {
         if let Some(Reason::BlockedByDependency(blocker @ Blocker { kind: BlockerKind::Unknown, .. })) = self.reason() {
             let text =
                 format!("Cannot start: it depends on {blocker}, which does not exist. Check SlimFaas/DependsOn.");
-            return Some(text + &self.and_waiting());
+            return Some((Concern::UnknownDependency, text + &self.and_waiting()));
         }
-        if let Some(failure) = self.failure.filter(|failure| failure.lasts >= ATTENTION_AFTER) {
+        if let Some(failure) = self.failure.filter(|failure| failure.needs_attention(self.spec)) {
             let since = span(failure.lasts);
             let begin = match self.replicas_ready {
+                0 if failure.cause.severity == FailureSeverity::Slow => format!("Not ready for {since}"),
                 0 => format!("Cannot start for {since}"),
+                ready if ready >= self.replicas_requested => format!("A replica is not ready for {since}"),
                 ready => format!("Only {ready} of {} replicas ready for {since}", self.replicas_requested),
             };
-            return Some(format!("{begin}: {}{}", failure.describe(self.image), self.and_waiting()));
+            return Some((Concern::StartFailure, format!("{begin}: {}{}", failure.describe(), self.and_waiting())));
+        }
+        if let Some(conflict) = self.decision.and_then(|(decision, _)| decision.conflict.as_ref()) {
+            return Some((Concern::ReplicaConflict, conflict.describe() + &self.and_waiting()));
         }
         let refused = self.refused?;
-        Some(format!("Cannot be scaled: {}{}", sentence(refused), self.and_waiting()))
+        Some((Concern::ScaleRejected, format!("Cannot be scaled: {}{}", sentence(refused), self.and_waiting())))
     }
 
     /// Describes a less urgent action that an operator has to take.
-    fn to_do(&self) -> Option<String> {
+    fn to_do(&self) -> Option<(Concern, String)> {
         if self.queue.dead > 0 {
             let (count, s) = (self.queue.dead, plural(self.queue.dead));
-            return Some(format!("{count} dead letter{s}: replay or delete."));
+            return Some((Concern::DeadLetters, format!("{count} dead letter{s}: replay or delete.")));
         }
         let problem = self.problems.iter().find(|problem| problem.key.starts_with(ANNOTATION))?;
-        Some(format!("Check {}: {}", problem.key, sentence(&problem.message)))
+        Some((Concern::Annotation, format!("Check {}: {}", problem.key, sentence(&problem.message))))
     }
 
     fn usual(&self) -> (FunctionState, String) {
@@ -228,6 +251,9 @@ impl ExplainInput<'_> {
             return Some(format!("{ready} of {requested} replicas are ready, the others start."));
         }
         let since = self.unchanged_for.map_or(String::new(), |since| format!(" for {}", span(since)));
+        if let Some(failure) = self.failure {
+            return Some(format!("Starting{since}{}: {}", because(), failure.describe()));
+        }
         let step = self.start_step.map_or(String::new(), |step| format!(": {step}"));
         Some(format!("Starting{since}{}{step}.", because()))
     }
@@ -254,8 +280,8 @@ impl ExplainInput<'_> {
             return "Up because of its triggers (SlimFaas/Scale).".to_owned();
         }
         let Some(sleeps_in) = self.sleeps_in() else {
-            let min = self.spec.replicas_min;
-            return format!("Always up: SlimFaas/ReplicasMin is {min}.{}", self.not_frozen());
+            let begin = if decision.scheduled_min.is_some() { "Up" } else { "Always up" };
+            return format!("{begin}: {}.{}", because(&Reason::ReplicasMin, self.spec), self.not_frozen());
         };
         let mut text = match &decision.reason {
             // A later call replaces the reason, since it would be the next one's.
@@ -270,7 +296,7 @@ impl ExplainInput<'_> {
             Reason::FoundRunning => "Was up when this gateway started; no request since then.".to_owned(),
             reason => format!("Up: {}.", because(reason, self.spec)),
         };
-        let end = match self.spec.replicas_min {
+        let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
             0 => "Sleeps".to_owned(),
             min => format!("Goes back to {min} replica{}", plural(min.into())),
         };
@@ -323,7 +349,7 @@ impl ExplainInput<'_> {
     /// Time until the function sleeps unless it is called; `None`: it sleeps, or never does.
     fn sleeps_in(&self) -> Option<Duration> {
         let (decision, age) = self.decision?;
-        if self.replicas_requested <= self.spec.replicas_min {
+        if self.replicas_requested <= decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
             return None;
         }
         let needed_for = decision.needed_for?;
@@ -345,23 +371,33 @@ impl ExplainInput<'_> {
 }
 
 impl Failure<'_> {
-    /// Describes the failure and what to check; the text ends with a full stop.
-    pub fn describe(&self, image: Option<&str>) -> String {
-        let message = self.message.unwrap_or_default();
-        let image = image.unwrap_or("of the container");
-        match self.reason {
-            "ErrImagePull" | "ImagePullBackOff" if message.contains("not found") => format!("image {image} not found."),
-            "ErrImagePull" | "ImagePullBackOff" => {
-                format!("image {image} cannot be pulled. Check its name and the pull secret.")
-            }
-            "InvalidImageName" => format!("image {image} has an invalid name."),
-            "CrashLoopBackOff" if message.is_empty() => "its process keeps ending. See its log.".to_owned(),
-            "CrashLoopBackOff" => sentence(message),
-            "Unschedulable" if message.is_empty() => "no node has room for it.".to_owned(),
-            "Unschedulable" => format!("no node has room for it: {}", sentence(message)),
-            reason if message.is_empty() => sentence(reason),
-            reason => format!("{reason}: {}", sentence(message)),
+    fn needs_attention(&self, spec: &FunctionSpec) -> bool {
+        match self.cause.severity {
+            FailureSeverity::Slow => self.lasts >= SLOW_ATTENTION_AFTER.min(spec.sync_calls.http_timeout),
+            FailureSeverity::Delayed | FailureSeverity::Broken => self.lasts >= ATTENTION_AFTER,
         }
+    }
+
+    /// Describes the failure with the cluster's message; the text ends with a full stop.
+    pub fn describe(&self) -> String {
+        match &*self.cause.reason {
+            // Local processes have this reason whatever the cause.
+            "CrashLoopBackOff" => sentence(&self.cause.message),
+            _ => sentence(&self.cause.to_string()),
+        }
+    }
+}
+
+impl ReplicaConflict {
+    /// Describes the conflict and its remedy.
+    fn describe(&self) -> String {
+        let manager = self.manager.as_ref().map_or(String::new(), |name| format!(" (field manager {name})"));
+        format!(
+            "Another client{manager} keeps resetting its replicas to {}, so the gateway backs off. With Flux or Helm, \
+             remove spec.replicas from the manifest. With Argo CD, do the same, or add /spec/replicas to \
+             ignoreDifferences and set RespectIgnoreDifferences=true.",
+            self.replicas
+        )
     }
 }
 
@@ -378,6 +414,10 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::NeverCalled => "it has not been called yet".to_owned(),
         Reason::FoundRunning => "it was up when this gateway started".to_owned(),
         Reason::Idle => "it is not in use".to_owned(),
+        Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
+        Reason::ReplicasMin if spec.minimums().any(|(idle, _)| idle != spec.replicas_min) => {
+            "it has a minimum of replicas at this time of day".to_owned()
+        }
         Reason::ReplicasMin => format!("SlimFaas/ReplicasMin is {}", spec.replicas_min),
         Reason::Frozen => "it is not in use and is frozen".to_owned(),
         Reason::BlockedByDependency(blocker) => format!("{blocker} is not ready"),

@@ -3,12 +3,13 @@
 //! The worker sleeps until a decision may have changed: the table changes, a call needs a function that sleeps, or a
 //! deadline passes. There is no period, and a pass costs time in proportion to the functions concerned.
 //!
-//! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`, `forecast`, [`demand`]
-//! (fed by `tracker`) and [`triggers`] (fed by [`scraper`]). `plan` selects the functions to decide for, [`Scaler`]
-//! acts on the decisions within its [`Authority`], and [`explain`] describes them to operators.
+//! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`, `forecast`, `changes`,
+//! [`demand`] (fed by `tracker`) and [`triggers`] (fed by [`scraper`]). `plan` selects the functions to decide for,
+//! [`Scaler`] acts on the decisions within its [`Authority`], and [`explain`] describes them to operators.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod authority;
+mod changes;
 pub mod decide;
 pub mod demand;
 mod depends;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 pub use authority::Authority;
 use chrono::{DateTime, Utc};
+pub use depends::BlockerKind;
 use parking_lot::Mutex;
 pub use plan::dependency_problems;
 use slimfaas_model::function::FunctionId;
@@ -43,7 +45,7 @@ use tokio::task::{self, JoinError, JoinSet};
 use tracing::{debug, error, info, warn};
 
 use crate::decide::{Decision, Reason};
-use crate::depends::{Blocker, BlockerKind};
+use crate::depends::Blocker;
 use crate::plan::{Moment, ScalePlan};
 
 /// Retry interval after a refused scaling; doubles up to [`BACKOFF_MAX`].
@@ -241,8 +243,11 @@ impl Scaler {
             let now = clock::now();
             self.follow_table(Tick::of(now));
             self.take_calls();
-            let decisions = self.plan.decide(Moment { at: now, utc: (self.wall_clock)() }, &*self.cluster);
-            for (function, decision) in &decisions {
+            let mut decisions = self.plan.decide(Moment { at: now, utc: (self.wall_clock)() }, &*self.cluster);
+            for (function, decision) in &mut decisions {
+                self.plan.decided(function, decision, self.authority.leads(), Tick::of(now));
+                function.live.has_replica_conflict.store(decision.conflict.is_some(), Ordering::Relaxed);
+                self.table.hold_requests(&function.id, decision.holds_requests);
                 if let Some((wanted, _)) = decision.demand {
                     function.live.wanted.store(wanted, Ordering::Relaxed);
                 }
@@ -278,7 +283,7 @@ impl Scaler {
         for id in changed {
             match view.function(&id) {
                 Some(function) => {
-                    if self.plan.put(function, now) {
+                    if self.plan.put(function, now, &*self.cluster) {
                         new_dependencies.push(id);
                     }
                 }
@@ -299,6 +304,7 @@ impl Scaler {
     fn take_calls(&mut self) {
         if self.wake.0.dependencies_changed.swap(false, Ordering::SeqCst) {
             self.blocked.keys().for_each(|id| self.plan.recheck(id));
+            self.plan.recheck_frozen();
         }
         let called = std::mem::take(&mut *self.wake.0.called.lock());
         let view = self.table.view();
@@ -319,6 +325,9 @@ impl Scaler {
         }
         if !self.authority.allows(from, decision) {
             return ScaleStep::Wait(None);
+        }
+        if let Some(backoff) = decision.conflict.as_ref().and_then(|conflict| conflict.backoff) {
+            return ScaleStep::Wait(Some(now + backoff));
         }
         match attempt.map(|attempt| (&attempt.state, attempt.to)) {
             Some((AttemptState::Running(..), _)) => ScaleStep::Wait(None),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
@@ -16,9 +17,10 @@ use slimfaas_table::cluster::Cluster;
 use slimfaas_table::pod::PodState;
 use slimfaas_table::view::Function;
 
-use crate::decide::{self, Decision, Dependents, ScaleInput, ScheduleAges};
+use crate::changes::ReplicaChanges;
+use crate::decide::{self, Decision, Dependents, Reason, ScaleInput, ScheduleAges};
 use crate::demand::Needed;
-use crate::depends::{self, DependencyGraph, OwnActivity};
+use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
 use crate::forecast::CallForecast;
 use crate::schedule::{self, ScheduleOutcome};
 use crate::tracker::DemandTracker;
@@ -43,6 +45,8 @@ pub(crate) struct ScalePlan {
     deadlines: BTreeSet<(Instant, FunctionId)>,
     /// Functions that a call of any function would wake, by themselves or because of a dependent.
     asleep_until_any: BTreeSet<FunctionId>,
+    /// Functions with dependencies that may be frozen, or whose thaw waits for a dependency.
+    frozen: BTreeSet<FunctionId>,
 }
 
 #[derive(Default)]
@@ -64,6 +68,7 @@ struct TrackedFunction {
     /// The schedule's outcome and since when it holds; computing it takes microseconds.
     schedule: Option<(DateTime<Utc>, ScheduleOutcome)>,
     forecast: CallForecast,
+    changes: ReplicaChanges,
     /// State of the demand rule, if the function scales by demand.
     demand: Option<Box<DemandTracker>>,
     deadline: Option<Instant>,
@@ -86,10 +91,13 @@ impl ScalePlan {
     }
 
     /// Follows the table: `function` is new or has changed. True: its dependencies have changed.
-    pub(crate) fn put(&mut self, function: &Arc<Function>, now: Tick) -> bool {
+    pub(crate) fn put(&mut self, function: &Arc<Function>, now: Tick, cluster: &dyn Cluster) -> bool {
         let id = &function.id;
         let former = self.functions.known.remove(id);
-        let was_ready = former.as_ref().map(|former| is_ready(&former.function));
+        let availability = |memory: &TrackedFunction| (is_ready(&memory.function), memory.is_asleep_or_waking(now));
+        let was_available = former.as_ref().map(availability);
+        let requested = function.replicas_requested;
+        let from = former.as_ref().map_or(requested, |former| former.function.replicas_requested);
         let mut memory = match former {
             Some(former) if Arc::ptr_eq(&former.function.spec, &function.spec) => {
                 TrackedFunction { function: Arc::clone(function), ..former }
@@ -102,16 +110,18 @@ impl ScalePlan {
                 last_held: None,
                 schedule: None,
                 forecast: CallForecast::default(),
+                changes: ReplicaChanges::new(function, now),
                 demand: None,
                 deadline: None,
             },
         };
         memory.follow_demand(now);
-        self.functions.known.insert(id.clone(), memory);
-        if was_ready != Some(is_ready(function)) {
-            // They may wait for it.
-            self.due.extend(self.graph.direct_dependents(id).cloned());
+        if from != requested {
+            memory.changes.scaled(from, function, cluster.replicas_manager(id, requested), now);
         }
+        memory.changes.follow_pods(function, now);
+        let is_available = availability(&memory);
+        self.functions.known.insert(id.clone(), memory);
         self.due.insert(id.clone());
         // Its former dependencies may no longer be needed.
         let former: Vec<FunctionId> = self.graph.dependencies(id).into_iter().cloned().collect();
@@ -119,16 +129,21 @@ impl ScalePlan {
         if changed {
             self.due.extend(former);
         }
+        if changed || was_available != Some(is_available) {
+            // They may wait for it.
+            self.due.extend(self.graph.dependents(id).into_iter().cloned());
+        }
         changed
     }
 
     /// Follows the table: the function is gone.
     pub(crate) fn remove(&mut self, id: &FunctionId) {
         self.set_deadline(id, None);
-        self.due.extend(self.graph.dependencies(id).into_iter().chain(self.graph.direct_dependents(id)).cloned());
+        self.due.extend(self.graph.dependencies(id).into_iter().chain(self.graph.dependents(id)).cloned());
         self.graph.remove(id);
         self.functions.known.remove(id);
         self.asleep_until_any.remove(id);
+        self.frozen.remove(id);
     }
 
     /// Cycles of dependencies that contain one of `ids`, in words.
@@ -145,6 +160,18 @@ impl ScalePlan {
     /// Decides for the function in the next pass.
     pub(crate) fn recheck(&mut self, id: &FunctionId) {
         self.due.insert(id.clone());
+    }
+
+    /// Decides for frozen functions in the next pass, because a workload that they depend on may have changed.
+    pub(crate) fn recheck_frozen(&mut self) {
+        self.due.extend(self.frozen.iter().cloned());
+    }
+
+    /// Records a decision of a gateway that `leads` or not, and adds the function's conflict to it if there is one.
+    pub(crate) fn decided(&mut self, function: &Function, decision: &mut Decision, leads: bool, now: Tick) {
+        if let Some(memory) = self.functions.known.get_mut(&function.id) {
+            memory.changes.decided(function.replicas_requested, decision, leads, now);
+        }
     }
 
     pub(crate) fn recheck_all(&mut self) {
@@ -182,18 +209,73 @@ impl ScalePlan {
     fn decide_one(&mut self, id: &FunctionId, now: Moment, cluster: &dyn Cluster) -> Option<(Arc<Function>, Decision)> {
         let function = Arc::clone(&self.functions.known.get(id)?.function);
         let dependents = self.dependents(id, now);
-        let is_ready = |id: &FunctionId| self.functions.known.get(id).is_some_and(|memory| is_ready(&memory.function));
-        let blocked_by = self.graph.blocker(id, is_ready, |dependency| cluster.dependency_ready(id, dependency));
-        let demand = self.functions.demand(&function, now);
-        let reading = ScaleInput { dependents, blocked_by, demand, ..self.functions.read(&function, now) };
+        let reading = self.functions.read(&function, now);
+        let demand = self.functions.demand(&function, reading.replicas_when_needed(), now);
+        let reading = ScaleInput { dependents, blocked_by: self.blocker(id, cluster), demand, ..reading };
+        let tick = Tick::of(now.at);
+        self.functions.known.get_mut(id)?.changes.used(reading.unused_for(), tick);
         let mut decision = decide::decide(&reading);
-        if !function.spec.depends_on.is_empty() {
-            // Its own uses decide what it asks of its dependencies; it may be up for its dependents.
-            let unused_in = decide::unused_in(&reading);
-            decision.next = [decision.next, unused_in].into_iter().flatten().min();
-            decision.awaits_call |= decide::would_start(&reading);
+        let was_frozen = self.frozen.remove(id);
+        if function.spec.depends_on.is_empty() {
+            return Some((function, decision));
+        }
+        // Its own uses decide what it asks of its dependencies; it may be up for its dependents.
+        decision.next = [decision.next, decide::unused_in(&reading), reading.pending_wake].into_iter().flatten().min();
+        decision.awaits_call |= decide::would_start(&reading);
+        let is_frozen = match decision.may_freeze {
+            MayFreeze::Yes => true,
+            MayFreeze::Keep => reading.frozen.as_ref().is_some_and(|pods| pods.frozen > 0),
+            MayFreeze::No => false,
+        };
+        let awaited = self.awaited_dependency(&function, was_frozen || is_frozen, tick, cluster);
+        decision.holds_requests = awaited.is_some();
+        if is_frozen || (was_frozen && decision.holds_requests) {
+            self.frozen.insert(id.clone());
+        }
+        if let Some((blocker, recheck)) = awaited.filter(|_| reading.waiting > 0) {
+            decision.next = [decision.next, recheck].into_iter().flatten().min();
+            if decision.replicas == function.replicas_requested {
+                decision.reason = Reason::BlockedByDependency(blocker);
+            }
         }
         Some((function, decision))
+    }
+
+    /// Returns the first direct dependency that is not ready.
+    fn blocker(&self, id: &FunctionId, cluster: &dyn Cluster) -> Option<Blocker> {
+        let is_ready = |id: &FunctionId| self.functions.known.get(id).is_some_and(|memory| is_ready(&memory.function));
+        self.graph.blocker(id, is_ready, |dependency| cluster.dependency_ready(id, dependency))
+    }
+
+    /// Returns a direct or transitive dependency for which the requests of a function with replicas must wait, and the
+    /// time after which to check it again.
+    ///
+    /// A thaw waits for all dependencies, as a start does. A running function waits only for those that were scaled to
+    /// zero: it may be able to answer during an outage of a dependency.
+    fn awaited_dependency(
+        &self,
+        function: &Function,
+        is_frozen: bool,
+        now: Tick,
+        cluster: &dyn Cluster,
+    ) -> Option<(Blocker, Option<Duration>)> {
+        if function.replicas_requested == 0 {
+            return None;
+        }
+        let id = &function.id;
+        let mut dependencies = self.graph.dependencies(id).into_iter();
+        if is_frozen {
+            let blocker = dependencies.chain([id]).find_map(|id| self.blocker(id, cluster))?;
+            let recheck = blocker.recheck();
+            return Some((blocker, recheck));
+        }
+        dependencies.find_map(|on| {
+            let memory = self.functions.known.get(on)?;
+            (memory.is_asleep_or_waking(now) && !self.graph.is_circular(id, on)).then(|| {
+                let dependency = Dependency::Workload(on.name.to_string());
+                (Blocker { dependency, kind: BlockerKind::Function }, memory.changes.starting(now))
+            })
+        })
     }
 
     fn dependents(&mut self, id: &FunctionId, now: Moment) -> Dependents {
@@ -269,7 +351,7 @@ impl TrackedFunctions {
         let (first_seen, schedule, expected) = memory.map_or((tick, ScheduleAges::default(), None), |memory| {
             (memory.first_seen, memory.schedule(now.utc), memory.forecast.expected(last_call, tick))
         });
-        ScaleInput {
+        let reading = ScaleInput {
             spec: &function.spec,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
@@ -288,13 +370,18 @@ impl TrackedFunctions {
             triggers: by_triggers(function),
             expected,
             frozen: function.spec.freeze_for.map(|_| function.live.freezing.read(&function.pods, tick)),
-        }
+            grace: None,
+            pending_wake: None,
+        };
+        let Some(TrackedFunction { changes, .. }) = self.known.get(&function.id) else { return reading };
+        let grace = changes.grace(reading.idle_timeout(), tick);
+        ScaleInput { grace, pending_wake: changes.pending_wake(tick), ..reading }
     }
 
-    fn demand(&mut self, function: &Function, now: Moment) -> Option<Needed> {
+    fn demand(&mut self, function: &Function, replicas_min: u32, now: Moment) -> Option<Needed> {
         let tracker = self.known.get_mut(&function.id)?.demand.as_mut()?;
         let replicas_max = function.spec.scales_by_demand()?;
-        Some(tracker.needed(function, decide::replicas_when_needed(&function.spec), replicas_max, Tick::of(now.at)))
+        Some(tracker.needed(function, replicas_min, replicas_max, Tick::of(now.at)))
     }
 
     fn since_any_call(&mut self, now: Tick) -> Option<Duration> {
@@ -310,6 +397,11 @@ impl TrackedFunctions {
 }
 
 impl TrackedFunction {
+    fn is_asleep_or_waking(&self, now: Tick) -> bool {
+        let is_waking = self.function.replicas_ready() == 0 && self.changes.starting(now).is_some();
+        self.function.replicas_requested == 0 || is_waking
+    }
+
     fn follow_demand(&mut self, now: Tick) {
         if self.function.spec.scales_by_demand().is_some() {
             self.demand.get_or_insert_default().follow(&self.function.pods, now);
@@ -331,7 +423,7 @@ impl TrackedFunction {
         let between = |from: DateTime<Utc>, to: DateTime<Utc>| (to - from).to_std().unwrap_or_default();
         ScheduleAges {
             since_wake: outcome.last_wake.map(|wake| between(wake, now)),
-            idle_timeout: outcome.idle_timeout,
+            overrides: outcome.overrides.unwrap_or_default(),
             change_in: outcome.next_change.map(|change| between(now, change).min(WALL_CLOCK_RECHECK)),
         }
     }
@@ -358,7 +450,7 @@ fn by_triggers(function: &Function) -> Option<u32> {
 
 /// Returns whether functions that depend on it may start.
 fn is_ready(function: &Function) -> bool {
-    function.replicas_ready() >= decide::replicas_to_be_ready(&function.spec)
+    function.replicas_ready() >= function.spec.replicas_to_be_ready()
 }
 
 #[cfg(test)]
@@ -368,7 +460,7 @@ mod tests {
     use slimfaas_model::spec::FunctionSpec;
     use slimfaas_table::cluster::{ClusterFuture, ScaleError, Scaling};
     use slimfaas_table::pod::Pod;
-    use slimfaas_table::view::Address;
+    use slimfaas_table::view::{Address, BaseUrl};
     use slimfaas_table::{FunctionReport, Table};
 
     use super::*;
@@ -435,8 +527,8 @@ mod tests {
     fn scale(report: &mut FunctionReport, replicas: u32) {
         let pod = |number: u32| Pod {
             name: format!("pod-{number}").into(),
-            address: Some(Address::Socket(([127, 0, 0, 1], 1).into())),
-            base_path: None,
+            url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+            direct_url: None,
             state: PodState::Starting,
             message: None,
         };
@@ -555,7 +647,7 @@ mod tests {
             for id in self.table.changed_since(&mut self.generation).expect("few changes") {
                 for plan in [&mut self.incremental, &mut self.complete] {
                     match view.function(&id) {
-                        Some(function) => drop(plan.put(function, Tick::of(self.now))),
+                        Some(function) => drop(plan.put(function, Tick::of(self.now), &Empty)),
                         None => plan.remove(&id),
                     }
                 }

@@ -4,11 +4,9 @@
 //! that a spring change skips comes at the first instant after the gap, and a time that an autumn change repeats
 //! comes once, the first time. Days are those of the zone, never those of UTC.
 
-use std::time::Duration;
-
 use chrono::{DateTime, Days, NaiveDate, NaiveTime, Utc};
 use chrono_tz::Tz;
-use slimfaas_model::schedule::{Schedule, ScheduledTimeout};
+use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::zone;
 
 /// The schedule at one instant; it holds until `next_change`.
@@ -16,8 +14,8 @@ use slimfaas_model::zone;
 pub(crate) struct ScheduleOutcome {
     /// The latest wake-up that has passed. It counts as a call, so it matters for one inactivity timeout.
     pub last_wake: Option<DateTime<Utc>>,
-    /// Replaces the function's own inactivity timeout.
-    pub idle_timeout: Option<Duration>,
+    /// The settings of the entry that is in force.
+    pub overrides: Option<ScheduleOverrides>,
     /// The next instant at which one of the above may differ.
     pub next_change: Option<DateTime<Utc>>,
 }
@@ -30,40 +28,41 @@ pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcom
     let zone = schedule.zone;
     let days = days_around(now.with_timezone(&zone).date_naive());
     let (last_wake, next_wake) = around(now, schedule.wake_ups.iter().flat_map(|time| instants(zone, &days, *time)));
-    let (idle_timeout, next_timeout) = match schedule.idle_timeouts.as_slice() {
+    let (overrides, next_entry) = match schedule.entries.as_slice() {
         [] => (None, None),
-        [only] => single_timeout(zone, &days, *only, now),
-        several => latest_timeout(zone, &days, several, now),
+        [only] => single_entry(zone, &days, *only, now),
+        several => latest_entry(zone, &days, several, now),
     };
-    ScheduleOutcome { last_wake, idle_timeout, next_change: [next_wake, next_timeout].into_iter().flatten().min() }
+    ScheduleOutcome { last_wake, overrides, next_change: [next_wake, next_entry].into_iter().flatten().min() }
 }
 
-/// A single entry replaces the function's own timeout from its time to the end of its day.
-fn single_timeout(
+/// A single entry replaces the function's own settings from its time to the end of its day.
+fn single_entry(
     zone: Tz,
     days: &[NaiveDate],
-    entry: ScheduledTimeout,
+    entry: ScheduleEntry,
     now: DateTime<Utc>,
-) -> (Option<Duration>, Option<DateTime<Utc>>) {
+) -> (Option<ScheduleOverrides>, Option<DateTime<Utc>>) {
     let (midnight, next_midnight) = around(now, instants(zone, days, NaiveTime::MIN));
     let (entered, next_entry) = around(now, instants(zone, days, entry.from));
     // At the same instant (an entry at midnight) the entry is the later of the two.
     let in_force = entered.is_some() && entered >= midnight;
-    (in_force.then_some(entry.timeout), [next_midnight, next_entry].into_iter().flatten().min())
+    (in_force.then_some(entry.overrides), [next_midnight, next_entry].into_iter().flatten().min())
 }
 
 /// Selects the latest of several entries that has passed, possibly yesterday; one is always in force.
-fn latest_timeout(
+fn latest_entry(
     zone: Tz,
     days: &[NaiveDate],
-    entries: &[ScheduledTimeout],
+    entries: &[ScheduleEntry],
     now: DateTime<Utc>,
-) -> (Option<Duration>, Option<DateTime<Utc>>) {
-    let passed = |entry: &ScheduledTimeout| around(now, instants(zone, days, entry.from));
+) -> (Option<ScheduleOverrides>, Option<DateTime<Utc>>) {
+    let passed = |entry: &ScheduleEntry| around(now, instants(zone, days, entry.from));
     // Two times that the same gap skips come at one instant; the later time of day wins.
-    let in_force = entries.iter().filter_map(|entry| Some((passed(entry).0?, entry.from, entry.timeout))).max();
+    let in_force = entries.iter().filter_map(|entry| Some((passed(entry).0?, entry)));
+    let in_force = in_force.max_by_key(|(at, entry)| (*at, entry.from));
     let next = entries.iter().filter_map(|entry| passed(entry).1).min();
-    (in_force.map(|(_, _, timeout)| timeout), next)
+    (in_force.map(|(_, entry)| entry.overrides), next)
 }
 
 /// The latest of `instants` that has come, and the earliest that has not.
@@ -91,6 +90,8 @@ fn days_around(today: NaiveDate) -> Vec<NaiveDate> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use chrono::{NaiveDateTime, TimeDelta};
     use chrono_tz::Tz;
     use proptest::prelude::*;
@@ -105,13 +106,17 @@ mod tests {
         NaiveDateTime::parse_from_str(text, "%Y-%m-%dT%H:%M:%S%.f").expect("an instant").and_utc()
     }
 
+    fn timeout(secs: u64) -> ScheduleOverrides {
+        ScheduleOverrides { idle_timeout: Some(Duration::from_secs(secs)), ..ScheduleOverrides::default() }
+    }
+
     fn schedule(zone: &str, wake_ups: &[&str], timeouts: &[(&str, u64)]) -> Schedule {
         Schedule {
             zone: zone.parse().expect("a zone"),
             wake_ups: wake_ups.iter().map(|text| time(text)).collect(),
-            idle_timeouts: timeouts
+            entries: timeouts
                 .iter()
-                .map(|(from, secs)| ScheduledTimeout { from: time(from), timeout: Duration::from_secs(*secs) })
+                .map(|(from, secs)| ScheduleEntry { from: time(from), overrides: timeout(*secs) })
                 .collect(),
         }
     }
@@ -120,11 +125,8 @@ mod tests {
     #[track_caller]
     fn check_wake(zone: &str, wake_ups: &[&str], now: &str, expected: (&str, &str)) {
         let read = outcome(&schedule(zone, wake_ups, &[]), utc(now));
-        let expected = ScheduleOutcome {
-            last_wake: Some(utc(expected.0)),
-            idle_timeout: None,
-            next_change: Some(utc(expected.1)),
-        };
+        let expected =
+            ScheduleOutcome { last_wake: Some(utc(expected.0)), overrides: None, next_change: Some(utc(expected.1)) };
         assert_eq!(read, expected, "{zone} {wake_ups:?} at {now}");
     }
 
@@ -132,8 +134,8 @@ mod tests {
     #[track_caller]
     fn check_timeout(zone: &str, timeouts: &[(&str, u64)], now: &str, expected: (Option<u64>, &str)) {
         let read = outcome(&schedule(zone, &[], timeouts), utc(now));
-        let idle_timeout = expected.0.map(Duration::from_secs);
-        let expected = ScheduleOutcome { last_wake: None, idle_timeout, next_change: Some(utc(expected.1)) };
+        let overrides = expected.0.map(timeout);
+        let expected = ScheduleOutcome { last_wake: None, overrides, next_change: Some(utc(expected.1)) };
         assert_eq!(read, expected, "{zone} {timeouts:?} at {now}");
     }
 
@@ -229,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_timeout_holds_from_its_time_to_the_end_of_the_day() {
+    fn a_single_entry_holds_from_its_time_to_the_end_of_the_day() {
         let evening = &[("21:00", 10)];
         let p = "Europe/Paris";
         check_timeout(p, evening, "2026-06-01T18:59:59", (None, "2026-06-01T19:00:00"));
@@ -251,7 +253,7 @@ mod tests {
     fn stepped(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcome {
         let mut reached: Option<NaiveDateTime> = None;
         let mut read = ScheduleOutcome::default();
-        let midnight = schedule.idle_timeouts.len() == 1;
+        let midnight = schedule.entries.len() == 1;
         let first = now - TimeDelta::days(3);
         for minute in 0..6 * 24 * 60 {
             let instant = first + TimeDelta::minutes(minute);
@@ -272,7 +274,7 @@ mod tests {
             };
             let wakes = schedule.wake_ups.iter().any(|time| comes(*time));
             let starts_day = midnight && comes(NaiveTime::MIN);
-            let entry = schedule.idle_timeouts.iter().rfind(|entry| comes(entry.from));
+            let entry = schedule.entries.iter().rfind(|entry| comes(entry.from));
             if instant > now && (wakes || starts_day || entry.is_some()) {
                 read.next_change = Some(instant);
                 break;
@@ -281,9 +283,9 @@ mod tests {
                 read.last_wake = Some(instant);
             }
             if starts_day {
-                read.idle_timeout = None;
+                read.overrides = None;
             }
-            read.idle_timeout = entry.map_or(read.idle_timeout, |entry| Some(entry.timeout));
+            read.overrides = entry.map_or(read.overrides, |entry| Some(entry.overrides));
         }
         read
     }
@@ -343,10 +345,10 @@ mod tests {
                 None if !changes.is_empty() => *near_change.get(&changes) + TimeDelta::minutes(minutes_off),
                 minute => new_year + TimeDelta::minutes(minute.unwrap_or(0)),
             };
-            let idle_timeouts = timeouts.iter().zip(1..);
-            let idle_timeouts =
-                idle_timeouts.map(|(from, secs)| ScheduledTimeout { from: *from, timeout: Duration::from_secs(secs) });
-            let schedule = Schedule { zone, wake_ups, idle_timeouts: idle_timeouts.collect() };
+            let entries = timeouts.iter().zip(1..);
+            let entries =
+                entries.map(|(from, secs)| ScheduleEntry { from: *from, overrides: timeout(secs) });
+            let schedule = Schedule { zone, wake_ups, entries: entries.collect() };
             prop_assert_eq!(outcome(&schedule, now), stepped(&schedule, now));
         }
     }

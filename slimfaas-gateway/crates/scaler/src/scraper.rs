@@ -3,6 +3,7 @@
 
 mod fetch;
 mod memory;
+pub mod reader;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,7 +13,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use http::Uri;
-use slimfaas_model::address::Address;
+use parking_lot::Mutex;
+use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::{FunctionSpec, PodMetrics, ScaleSpec};
 use slimfaas_model::trigger::TriggerResult;
@@ -25,6 +27,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::scraper::fetch::MetricsClient;
 use crate::scraper::memory::TriggerMemory;
+use crate::scraper::reader::SampleReader;
 use crate::{Authority, WakeHandle};
 
 const FOREIGN_SOURCE: &str = "only functions in the gateway's own namespace may have sources";
@@ -47,6 +50,7 @@ pub struct Scraper {
     /// Memory for samples in bytes, and the number of functions that share it equally.
     sample_bytes: usize,
     functions: AtomicUsize,
+    reader: SampleReader,
 }
 
 impl Scraper {
@@ -61,8 +65,13 @@ impl Scraper {
         sample_bytes: usize,
     ) -> Self {
         let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(CONCURRENCY_MAX));
-        let functions = AtomicUsize::new(0);
-        Self { table, authority, wake, namespace, interval, client, requests, sample_bytes, functions }
+        let (functions, reader) = (AtomicUsize::new(0), SampleReader::default());
+        Self { table, authority, wake, namespace, interval, client, requests, sample_bytes, functions, reader }
+    }
+
+    /// Returns a handle that reads the scraped samples.
+    pub fn reader(&self) -> SampleReader {
+        self.reader.clone()
     }
 
     /// Evaluates triggers until `stop` resolves, while this gateway leads.
@@ -111,7 +120,7 @@ impl Scraper {
 
     /// Evaluates one function's triggers for as long as it has some.
     async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
-        let mut known: Option<(Arc<FunctionSpec>, TriggerMemory)> = None;
+        let mut known: Option<(Arc<FunctionSpec>, Arc<Mutex<TriggerMemory>>)> = None;
         loop {
             let changed_function = self.table.view().function(&id).cloned();
             let Some(function) = changed_function.filter(|function| function.spec.has_triggers()) else { return id };
@@ -121,19 +130,19 @@ impl Scraper {
             changed.as_mut().enable();
             let interval = scale.scrape_interval.unwrap_or(self.interval);
             if known.as_ref().is_none_or(|(spec, _)| !Arc::ptr_eq(spec, &function.spec)) {
-                let memory = TriggerMemory::new(&id, scale, interval);
+                let memory = self.reader.share(&id, TriggerMemory::new(&id, scale, interval));
                 known = Some((Arc::clone(&function.spec), memory));
             }
-            let Some((_, memory)) = &mut known else { return id };
+            let Some((_, memory)) = &known else { return id };
             let began = clock::now();
-            if function.replicas_requested == 0 && !(scale.from_zero && memory.has_sources()) {
+            if function.replicas_requested == 0 && !(scale.from_zero && memory.lock().has_sources()) {
                 *function.live.triggers.lock() = Arc::default();
                 changed.await;
                 continue;
             }
-            memory.set_limit(self.sample_bytes / self.functions.load(Ordering::Relaxed).max(1));
+            memory.lock().set_limit(self.sample_bytes / self.functions.load(Ordering::Relaxed).max(1));
             self.scrape(&function, scale, memory).await;
-            let result = memory.evaluate(&function, scale, Tick::of(clock::now()));
+            let result = memory.lock().evaluate(&function, scale, Tick::of(clock::now()));
             self.publish(&function, result);
             tokio::time::sleep_until(began + interval).await;
         }
@@ -149,21 +158,23 @@ impl Scraper {
     }
 
     /// Reads all pods and sources of a function.
-    async fn scrape(&self, function: &Function, scale: &ScaleSpec, memory: &mut TriggerMemory) {
+    async fn scrape(&self, function: &Function, scale: &ScaleSpec, memory: &Mutex<TriggerMemory>) {
         let may_have_sources = function.id.namespace == self.namespace;
         for source in scale.sources.iter().filter(|_| !may_have_sources) {
-            memory.record(Some(&source.name), "", Tick::of(clock::now()), Err(FOREIGN_SOURCE.to_owned()));
+            memory.lock().record(Some(&source.name), "", Tick::of(clock::now()), Err(FOREIGN_SOURCE.to_owned()));
         }
         let pods = function.pods.iter().filter(|pod| pod.is_ready());
-        let pods =
-            pods.filter_map(|pod| Some((None, &*pod.name, pod_url(pod.address.as_ref()?, &function.spec.metrics)?)));
+        let pods = pods.filter_map(|pod| {
+            let url = pod.direct_url.as_ref().or(pod.url.as_ref())?;
+            Some((None, &*pod.name, pod_url(url, &function.spec.metrics)?))
+        });
         let sources = scale
             .sources
             .iter()
             .filter(|_| may_have_sources)
             .map(|source| (Some(&*source.name), "", source.url.clone()));
         let wanted = pods.chain(sources).filter_map(|(source, pod, url)| {
-            let metrics = memory.metrics(source);
+            let metrics = memory.lock().metrics(source);
             (!metrics.is_empty()).then_some((source, pod, url, metrics))
         });
         let requests = wanted.map(|(source, pod, url, metrics)| async move {
@@ -176,21 +187,21 @@ impl Scraper {
             if let Err(error) = &values {
                 tracing::debug!(function = %function.id, source, pod, %error, "failed to read metrics");
             }
-            memory.record(source, pod, at, values);
+            memory.lock().record(source, pod, at, values);
         }
     }
 }
 
 /// Returns the URL of a pod's metrics; `None`: it serves none.
-fn pod_url(address: &Address, metrics: &PodMetrics) -> Option<Uri> {
+fn pod_url(url: &BaseUrl, metrics: &PodMetrics) -> Option<Uri> {
     if !metrics.is_on {
         return None;
     }
-    let address = match (address, metrics.port) {
+    let address = match (&url.address, metrics.port) {
         (Address::Socket(address), Some(port)) => Address::Socket((address.ip(), port).into()),
         (Address::Host(host, _), Some(port)) => Address::Host(Arc::clone(host), port),
         (address, None) => address.clone(),
     };
-    let scheme = if metrics.is_https { "https" } else { "http" };
+    let scheme = if metrics.is_https || (url.is_https && address == url.address) { "https" } else { "http" };
     Uri::builder().scheme(scheme).authority(address.to_string()).path_and_query(&*metrics.path).build().ok()
 }

@@ -2,13 +2,15 @@
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_table::FunctionReport;
 use slimfaas_table::cluster::ClusterFuture;
 use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::view::{Address, Function};
+use slimfaas_table::view::{Address, BaseUrl, Function};
 
 use super::*;
 
@@ -24,6 +26,8 @@ struct MemoryCluster {
     fault: Option<(&'static str, ScaleFault)>,
     /// Readiness of the dependencies that are not functions.
     others: Mutex<BTreeMap<String, bool>>,
+    /// The autoscaler of all functions.
+    autoscaler: Mutex<Option<Arc<Autoscaler>>>,
 }
 
 #[derive(Clone, Copy)]
@@ -74,9 +78,9 @@ impl MemoryCluster {
 
     fn report(&self, name: &str, spec: &Arc<FunctionSpec>, requested: u32, ready: u32) {
         let pod = |number: u32| Pod {
-            base_path: None,
+            direct_url: None,
             name: format!("{name}-{number}").into(),
-            address: Some(Address::Socket(([127, 0, 0, 1], 1).into())),
+            url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
             state: if number < ready { PodState::Ready } else { PodState::Starting },
             message: None,
         };
@@ -87,7 +91,7 @@ impl MemoryCluster {
             problems: Arc::new([]),
             image: None,
             replicas_requested: requested,
-            autoscaler: None,
+            autoscaler: self.autoscaler.lock().clone(),
             pods: (0..requested).map(pod).collect(),
         });
     }
@@ -167,6 +171,7 @@ fn start_with_fault(functions: &[(&str, FunctionSpec)], fault: Option<(&'static 
         refusals: AtomicU32::new(0),
         fault,
         others: Mutex::default(),
+        autoscaler: Mutex::default(),
     });
     for (name, spec) in functions {
         cluster.report(name, &Arc::new(spec.clone()), 0, 0);
@@ -196,6 +201,10 @@ impl Running {
     /// Records the start of a call as the proxy does, waking the scaler only if it asked for that.
     fn call(&self, name: &str) {
         self.wake.called(&self.cluster.function(name), Tick::of(clock::now()));
+    }
+
+    fn has_conflict(&self, name: &str) -> bool {
+        self.cluster.function(name).live.has_replica_conflict.load(Ordering::Relaxed)
     }
 
     fn passes(&self) -> usize {
@@ -301,7 +310,7 @@ async fn a_chain_starts_from_its_end() {
     running.cluster.put("a", 1, 1);
     // A function goes down a timeout after its last use; being waited for by a starting dependent is one.
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(61_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
+    running.cluster.check_asked(&[(64_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
     running.check_decided(&[
         "c 0 -> 1 dependent_waiting default/a",
         "b 0 -> 1 dependent_waiting default/a",
@@ -337,8 +346,10 @@ async fn call_to_a_running_function_wakes_its_dependencies() {
     running.cluster.put("a", 1, 1);
     at(&running, 1_000).await;
     running.call("a");
+    at(&running, 1_500).await;
+    running.cluster.put("any", 1, 1);
     at(&running, 10_000).await;
-    running.cluster.check_asked(&[(1_000, "any", 1), (6_000, "any", 0), (6_000, "b", 0)]);
+    running.cluster.check_asked(&[(1_000, "any", 1), (6_000, "b", 0), (6_500, "any", 0)]);
     // Only the call is noted, as for any request to a function that is up.
     at(&running, 20_000).await;
     running.call("a");
@@ -357,7 +368,7 @@ async fn functions_in_a_cycle_start() {
         running.cluster.put(name, 1, 1);
     }
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(61_000, "b", 0), (62_000, "a", 0), (62_000, "c", 0)]);
+    running.cluster.check_asked(&[(62_000, "a", 0), (62_000, "b", 0), (62_000, "c", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -461,7 +472,7 @@ async fn a_cluster_that_cannot_scale_is_left_alone() {
 #[tokio::test(start_paused = true)]
 async fn a_schedule_wakes_at_its_time() {
     let noon = chrono::NaiveTime::from_hms_opt(12, 0, 0).expect("a time");
-    let schedule = Schedule { zone: chrono_tz::UTC, wake_ups: vec![noon], idle_timeouts: Vec::new() };
+    let schedule = Schedule { zone: chrono_tz::UTC, wake_ups: vec![noon], entries: Vec::new() };
     let running = start(&[("a", FunctionSpec { schedule: Some(schedule), ..spec("b") }), ("b", spec(""))]);
     at(&running, 60_500).await;
     running.cluster.check_asked(&[(60_000, "b", 1)]);
@@ -469,7 +480,7 @@ async fn a_schedule_wakes_at_its_time() {
     at(&running, 61_000).await;
     running.cluster.put("a", 1, 1);
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(60_500, "a", 1), (120_000, "a", 0), (121_000, "b", 0)]);
+    running.cluster.check_asked(&[(60_500, "a", 1), (121_000, "a", 0), (121_000, "b", 0)]);
     // A schedule is rechecked every quarter of an hour, to notice a wall clock that was set.
     let passes = running.passes();
     at(&running, 3_800_000).await;
@@ -498,4 +509,108 @@ async fn stops_on_shutdown() {
     running.stop.take().expect("once").send(()).expect("the worker waits for it");
     running.worker.join_next().await.expect("one worker").expect("no panic");
     assert_eq!(clock::now().duration_since(running.cluster.began), Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn inactivity_counts_from_readiness_within_a_bound() {
+    let running = start(&[("a", spec("b")), ("b", spec("")), ("stuck", spec(""))]);
+    at(&running, 1_000).await;
+    running.call("a");
+    running.call("stuck");
+    at(&running, 100_000).await;
+    running.cluster.check_asked(&[(1_000, "b", 1), (1_000, "stuck", 1)]);
+    running.cluster.put("b", 1, 1);
+    at(&running, 200_000).await;
+    running.cluster.put("a", 1, 1);
+    at(&running, 900_000).await;
+    running.cluster.check_asked(&[(100_000, "a", 1), (260_000, "a", 0), (260_000, "b", 0), (661_000, "stuck", 0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backs_off_from_a_client_that_keeps_scaling_up() {
+    for replicas_min in [0, 1] {
+        let running = start(&[("a", FunctionSpec { replicas_min, ..spec("") })]);
+        running.cluster.put("a", replicas_min, replicas_min);
+        for millis in [100_000, 200_000, 300_000, 400_000] {
+            at(&running, millis).await;
+            assert!(!running.has_conflict("a"));
+            running.cluster.put("a", 2, 2);
+        }
+        at(&running, 1_000_000).await;
+        assert!(running.has_conflict("a"));
+        running.cluster.check_asked(&[160, 260, 360, 960].map(|secs| (secs * 1_000, "a", replicas_min)));
+        at(&running, 1_400_000).await;
+        assert!(!running.has_conflict("a"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backs_off_from_a_client_that_keeps_scaling_down() {
+    for lower in [0, 1] {
+        let running = start(&[("a", FunctionSpec { replicas_at_start: 2, ..spec("") })]);
+        running.call("a");
+        for millis in [2_000, 4_000, 6_000] {
+            at(&running, millis).await;
+            running.cluster.put("a", lower, lower);
+        }
+        at(&running, 50_000).await;
+        assert!(running.has_conflict("a"));
+        running.cluster.check_asked(&[0, 2, 4, 34].map(|secs| (secs * 1_000, "a", 2)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wakes_by_peers_and_changes_by_autoscalers_are_no_conflict() {
+    let running = start(&[("a", spec(""))]);
+    let autoscaler = Autoscaler { name: "a".into(), is_keda: false, replicas_min: 1 };
+    *running.cluster.autoscaler.lock() = Some(Arc::new(autoscaler));
+    for millis in (1..6).map(|round| round * 100_000) {
+        at(&running, millis).await;
+        // The peer's scale request is seen before its call.
+        running.cluster.put("a", 2, 2);
+        at(&running, millis + 1_000).await;
+        running.call("a");
+        at(&running, millis + 2_000).await;
+        running.cluster.put("a", 1, 1);
+        at(&running, millis + 3_000).await;
+        running.cluster.put("a", 3, 3);
+        at(&running, millis + 90_000).await;
+        running.cluster.check_asked(&[(millis + 61_000, "a", 0)]);
+        assert!(!running.has_conflict("a"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_function_waits_for_a_sleeping_dependency_but_not_for_an_outage() {
+    let always_up = |depends_on| FunctionSpec { replicas_min: 1, ..spec(depends_on) };
+    let running = start(&[("a", always_up("b")), ("b", always_up("c")), ("c", spec(""))]);
+    running.cluster.put("a", 1, 1);
+    running.cluster.put("b", 1, 1);
+    at(&running, 1_000).await;
+    assert!(!running.cluster.function("a").is_serving);
+    running.call("a");
+    for (millis, is_serving, then_ready) in [(2_000, false, 1), (3_000, true, 0), (4_000, true, 0)] {
+        at(&running, millis).await;
+        assert_eq!(running.cluster.function("a").is_serving, is_serving, "at {millis} ms");
+        running.cluster.put("c", 1, then_ready);
+    }
+    running.cluster.check_asked(&[(1_000, "c", 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thaw_waits_for_a_workload_that_is_not_a_function() {
+    let running = start(&[("a", FunctionSpec { replicas_min: 1, freeze_for: Some(IDLE), ..spec("mysql") })]);
+    running.cluster.put("a", 1, 1);
+    running.cluster.function("a").live.freezing.report("a-0", FreezeState::Frozen, Tick::of(clock::now()));
+    for (millis, is_ready, is_called) in
+        [(1_000, true, false), (2_000, false, false), (3_000, false, true), (4_000, true, false)]
+    {
+        running.cluster.others.lock().insert("mysql".to_owned(), is_ready);
+        running.wake.dependencies_changed();
+        if is_called {
+            running.call("a");
+        }
+        at(&running, millis).await;
+        assert_eq!(running.cluster.function("a").is_serving, is_ready, "at {millis} ms");
+    }
 }

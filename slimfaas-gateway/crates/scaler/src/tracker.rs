@@ -36,8 +36,12 @@ impl DemandTracker {
         let sum = Work { ended: own.ended + remote.ended, busy_millis: own.busy_millis + remote.busy_millis };
         let work = sum.since(*self.before.get_or_insert(sum));
         let in_flight = live.in_flight();
-        let waiting = live.waiting().saturating_add(live.queue.ready.load(Ordering::Relaxed));
         let limits = function.spec.concurrency;
+        // A limit on asynchronous requests alone must not cap the replicas that synchronous calls need. Instead, the
+        // requests that it holds back are no demand.
+        let queue_limit = limits.per_function.filter(|_| !limits.includes_synchronous).unwrap_or(u32::MAX);
+        let admissible = queue_limit.saturating_sub(live.queue.running.load(Ordering::Relaxed));
+        let waiting = live.waiting().saturating_add(live.queue.ready.load(Ordering::Relaxed).min(admissible));
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived: work.ended + u64::from(in_flight) + u64::from(waiting),
@@ -49,7 +53,7 @@ impl DemandTracker {
             replicas_ready: function.replicas_ready(),
             start_up: self.start_ups.usual(),
             slots_per_replica: limits.per_pod,
-            slots_per_function: limits.per_function,
+            slots_per_function: limits.per_function.filter(|_| limits.includes_synchronous),
             replicas_min,
             replicas_max,
             has_peers: remote != Work::default(),
@@ -102,8 +106,8 @@ mod tests {
         let mut start_ups = StartUps::default();
         let pod = |number: u32, state| Pod {
             name: format!("f-{number}").into(),
-            address: None,
-            base_path: None,
+            url: None,
+            direct_url: None,
             state,
             message: None,
         };

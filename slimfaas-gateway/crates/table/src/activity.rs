@@ -59,6 +59,8 @@ pub struct Live {
     pub work: WorkCounter,
     /// Replicas that the function needs, if it scales by demand; only the scaler changes it.
     pub wanted: AtomicU32,
+    /// Another client keeps reverting the replica count; only the scaler changes it.
+    pub has_replica_conflict: AtomicBool,
     /// Load on all peers since this gateway started.
     remote_work: Mutex<Work>,
     /// The scaler must be notified of the next call, which may wake other functions.
@@ -67,6 +69,8 @@ pub struct Live {
     pub is_announced: AtomicBool,
     /// The function was called or had replicas since the gateway started: metrics show it from then on.
     was_used: AtomicBool,
+    /// No replica serves, and none is expected to start without a repair.
+    is_broken: AtomicBool,
     /// Start index of the search for the least loaded endpoint, rotated to spread ties.
     pub rotation: AtomicU32,
     /// Requests that wait for a slot.
@@ -154,6 +158,18 @@ impl Live {
     /// Returns whether the scaler must be notified, once per [`Self::await_call`]. Call it after `note_call`.
     pub fn take_call_awaited(&self) -> bool {
         self.call_awaited.load(Ordering::SeqCst) && self.call_awaited.swap(false, Ordering::SeqCst)
+    }
+
+    /// Sets whether the function is known to be unable to start, and notifies waiting requests of a change.
+    pub fn set_broken(&self, is_broken: bool) {
+        if self.is_broken.swap(is_broken, Ordering::SeqCst) != is_broken {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Returns whether the function is known to be unable to start.
+    pub fn is_broken(&self) -> bool {
+        self.is_broken.load(Ordering::SeqCst)
     }
 
     /// Records that the function has had replicas.

@@ -4,7 +4,10 @@ pub mod jobs;
 pub mod logs;
 pub mod seen_runs;
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 
 use crate::cluster::logs::{LogError, LogStream, ReplicaLog};
@@ -21,6 +24,16 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns whether a dependency that is not a function (a helper process, a plain workload) is up.
     /// `None`: it does not exist.
     fn dependency_ready(&self, function: &FunctionId, name: &slimfaas_model::spec::Dependency) -> Option<bool>;
+
+    /// Returns why a workload, function or not, lacks ready replicas, if the cluster knows. Sends no request.
+    fn start_failure(&self, _workload: &FunctionId) -> Option<StartFailure> {
+        None
+    }
+
+    /// Returns the field manager that has set a function to `replicas`, if it is known and is not a gateway.
+    fn replicas_manager(&self, _function: &FunctionId, _replicas: u32) -> Option<Arc<str>> {
+        None
+    }
 
     /// Opens the log of one of a function's replicas.
     fn logs<'a>(
@@ -64,4 +77,7 @@ pub enum ScaleError {
     /// The scale request failed, for this reason.
     #[error("scaling refused: {0}")]
     Refused(String),
+    /// Authorization or admission control denied the scale request with this message, so retries will fail too.
+    #[error("{0}")]
+    Denied(String),
 }

@@ -142,7 +142,7 @@ mod tests {
     use crate::pod::PodState;
 
     fn pod(name: &str) -> Pod {
-        Pod { name: name.into(), address: None, base_path: None, state: PodState::Ready, message: None }
+        Pod { name: name.into(), url: None, direct_url: None, state: PodState::Ready, message: None }
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod freezing;
 pub mod permits;
 pub mod pod;
 pub mod probe;
+pub mod reachability;
 pub mod start;
 mod transfer;
 pub mod view;
@@ -30,7 +31,7 @@ use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
@@ -40,7 +41,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_runtime::clock::{self, Instant, Tick};
 use tokio::sync::{Notify, watch};
 
 use crate::activity::Live;
@@ -103,6 +104,8 @@ pub struct Table {
     first_call: Arc<Notify>,
     /// Concurrency limits are shared with peers.
     shares_limits: AtomicBool,
+    /// Tick until which this gateway may use its permits.
+    lease_end: AtomicU64,
     short: Mutex<BTreeSet<FunctionId>>,
     shortage: Notify,
 }
@@ -120,6 +123,8 @@ struct Entry {
     report: FunctionReport,
     live: Arc<Live>,
     endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
+    /// See [`Table::hold_requests`].
+    holds_requests: bool,
 }
 
 impl Table {
@@ -132,6 +137,7 @@ impl Table {
             generation: watch::Sender::new(0),
             first_call: Arc::default(),
             shares_limits: AtomicBool::new(false),
+            lease_end: AtomicU64::new(u64::MAX),
             short: Mutex::default(),
             shortage: Notify::new(),
         })
@@ -145,6 +151,16 @@ impl Table {
         entries.allocation = Allocation { gateways, is_agreed: false };
         let view = self.view();
         view.iter().filter(|function| function.is_limited()).for_each(|function| entries.allocation.apply(function));
+    }
+
+    /// Sets the time until which this gateway may use its permits. Initially there is no end.
+    pub fn lease_permits(&self, until: Tick) {
+        self.lease_end.store(until.0, Ordering::SeqCst);
+    }
+
+    /// Returns whether this gateway may use its permits now. Otherwise peers may have taken them over.
+    pub fn has_lease(&self) -> bool {
+        Tick::of(clock::now()).0 < self.lease_end.load(Ordering::SeqCst)
     }
 
     /// Returns the gateways that share the limits.
@@ -233,13 +249,34 @@ impl Table {
                 }
                 btree_map::Entry::Vacant(vacant) => {
                     let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
-                    vacant.insert(Entry { report, live, endpoints: HashMap::new() })
+                    vacant.insert(Entry { report, live, endpoints: HashMap::new(), holds_requests: false })
                 }
             };
             let function = entry.build_function(&mut retired);
             entries.allocation.apply(&function);
             changed.push(Arc::new(function));
         }
+        self.publish(entries, changed, retired, removed);
+    }
+
+    /// Sets whether the requests of a function wait even if it has endpoints, because a dependency is not ready.
+    pub fn hold_requests(&self, id: &FunctionId, holds: bool) {
+        let entries = &mut *self.entries.lock();
+        let Some(entry) = entries.functions.get_mut(id).filter(|entry| entry.holds_requests != holds) else { return };
+        entry.holds_requests = holds;
+        let mut retired = Vec::new();
+        let function = Arc::new(entry.build_function(&mut retired));
+        self.publish(entries, vec![function], retired, &[]);
+    }
+
+    /// Stores a view with `changed` and without `removed`, and notifies readers.
+    fn publish(
+        &self,
+        entries: &mut Entries,
+        changed: Vec<Arc<Function>>,
+        mut retired: Vec<Arc<Endpoint>>,
+        removed: &[FunctionId],
+    ) {
         let gone: Vec<Entry> = removed.iter().filter_map(|id| entries.functions.remove(id)).collect();
         if changed.is_empty() && gone.is_empty() {
             return;
@@ -273,13 +310,18 @@ impl Entry {
         let mut kept: HashMap<Arc<str>, Arc<Endpoint>> = HashMap::new();
         let mut ready: Vec<Arc<Endpoint>> = Vec::new();
         for pod in &self.report.pods {
-            let Some(address) = pod.address.as_ref().filter(|_| pod.is_ready()) else { continue };
+            let Some(url) = pod.url.as_ref().filter(|_| pod.is_ready()) else { continue };
             let protocol = self.report.spec.protocol;
-            let same =
-                |e: &&Arc<Endpoint>| e.address == *address && e.base_path == pod.base_path && e.protocol == protocol;
+            let direct_url = pod.direct_url.as_ref().unwrap_or(url);
+            let same = |e: &&Arc<Endpoint>| e.url == *url && e.direct().url == *direct_url && e.protocol == protocol;
             let endpoint = match self.endpoints.get(&pod.name).filter(same) {
                 Some(endpoint) => Arc::clone(endpoint),
-                None => Arc::new(Endpoint::new(&pod.name, address.clone(), pod.base_path.clone(), protocol)),
+                None => {
+                    let new = |url| Endpoint::new(&pod.name, url, protocol);
+                    let mut endpoint = new(url.clone());
+                    endpoint.direct = pod.direct_url.clone().map(new).map(Arc::new);
+                    Arc::new(endpoint)
+                }
             };
             kept.insert(Arc::clone(&pod.name), Arc::clone(&endpoint));
             ready.push(endpoint);
@@ -305,6 +347,7 @@ impl Entry {
             replicas_requested: self.report.replicas_requested,
             autoscaler: self.report.autoscaler.clone(),
             pods: self.report.pods.clone(),
+            is_serving: !ready.is_empty() && !self.holds_requests,
             endpoints: ready.into(),
             live: Arc::clone(&self.live),
         }

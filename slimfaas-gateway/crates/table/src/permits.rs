@@ -45,19 +45,31 @@ impl Gateways {
     }
 }
 
-/// This gateway's permits under one limit. They change only while the function's [`PermitLedger`] is locked.
+/// This gateway's permits under one limit. Their number changes only while the function's [`PermitLedger`] is locked.
 #[derive(Debug, Default)]
 pub struct Permits {
     /// Number of requests that may be in flight.
     usable: AtomicU32,
     /// Number of permits that this gateway owns, including those transferred to peers.
     own: AtomicU32,
+    /// Number of requests in flight that count against the limit; only the proxy changes it.
+    pub used: AtomicU32,
 }
 
 impl Permits {
     /// Returns how many requests this gateway may have in flight.
     pub fn usable(&self) -> u32 {
         self.usable.load(Ordering::SeqCst)
+    }
+
+    /// Returns how many requests in flight count against the limit.
+    pub fn used(&self) -> u32 {
+        self.used.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether no permit is free.
+    pub fn is_exhausted(&self) -> bool {
+        self.used() >= self.usable()
     }
 
     pub(crate) fn own(&self) -> u32 {
@@ -82,6 +94,8 @@ pub struct PermitLedger {
     pub reclaimed: u64,
     /// Time at which this gateway last received or reclaimed permits.
     pub received: Option<Instant>,
+    /// Peers that may be using permits of this gateway.
+    pub borrowers: BTreeSet<Arc<str>>,
     pub(crate) borrowed: Vec<Borrowed>,
 }
 

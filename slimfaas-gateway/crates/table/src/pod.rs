@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use slimfaas_model::address::Address;
+use slimfaas_model::address::BaseUrl;
 
 /// A pod of a function; in a local cluster, a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// Name of the pod.
     pub name: Arc<str>,
-    /// Address that serves requests, once known.
-    pub address: Option<Address>,
-    /// Prefix of request paths, from the URL template: starts with a slash, does not end with one.
-    pub base_path: Option<Arc<str>>,
+    /// URL for calls, once known. The pods behind a Service share it.
+    pub url: Option<BaseUrl>,
+    /// URL for requests that must reach this pod, if it differs from `url`.
+    pub direct_url: Option<BaseUrl>,
     /// Current lifecycle state.
     pub state: PodState,
     /// The cluster's explanation of a failed or pending state.

@@ -25,6 +25,9 @@ pub enum Probe {
         /// HTTP version that the pod speaks.
         protocol: UpstreamProtocol,
     },
+    /// Succeeds if an HTTP/1.1 GET request for this path returns 2xx. A redirect proves nothing about a Kubernetes
+    /// probe, because the kubelet follows it.
+    HttpSuccess(String),
     /// Succeeds if a TCP connection is accepted.
     Tcp,
 }
@@ -63,7 +66,7 @@ pub enum Unhealthy {
     /// The pod did not send a valid HTTP response.
     #[error("invalid HTTP response: {0}")]
     Protocol(#[source] hyper::Error),
-    /// The response status is neither 2xx nor 3xx.
+    /// The response status does not count as a success.
     #[error("status {0}; 2xx or 3xx is healthy")]
     Status(StatusCode),
     /// The pod did not respond in time.
@@ -166,10 +169,14 @@ async fn attempt(
     answer_timeout: Duration,
 ) -> Result<(), Unhealthy> {
     let stream = net::connect(address, connect_timeout).await.map_err(Unhealthy::Connect)?;
-    let Probe::Http { path, protocol } = probe else { return Ok(()) };
-    let status = timeout(answer_timeout, get(stream, address, path, *protocol)).await;
+    let (path, protocol, accepts_redirect) = match probe {
+        Probe::Http { path, protocol } => (path, *protocol, true),
+        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, false),
+        Probe::Tcp => return Ok(()),
+    };
+    let status = timeout(answer_timeout, get(stream, address, path, protocol)).await;
     match status.unwrap_or(Err(Unhealthy::Timeout))? {
-        status if status.is_success() || status.is_redirection() => Ok(()),
+        status if status.is_success() || (accepts_redirect && status.is_redirection()) => Ok(()),
         status => Err(Unhealthy::Status(status)),
     }
 }
@@ -269,6 +276,13 @@ mod tests {
             wait_ready(&address, &http(), START).await.unwrap();
             assert_eq!(count.load(Ordering::SeqCst), attempts, "{answers:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn redirect_does_not_pass_a_kubernetes_probe() {
+        let (address, _server, count) = server(vec![Some("302 Found"), Some("200 OK")]).await;
+        wait_ready(&address, &Probe::HttpSuccess("/health".into()), START).await.unwrap();
+        assert_eq!(count.load(Ordering::SeqCst), 2);
     }
 
     #[tokio::test]

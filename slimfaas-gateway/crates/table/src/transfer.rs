@@ -23,11 +23,18 @@ impl Allocation {
     /// Divides the limits of a function that appeared or changed, or after a change of the gateways.
     pub(crate) fn apply(&self, function: &Function) {
         let mut ledger = function.live.ledger.lock();
-        if !self.is_agreed {
+        if !self.is_agreed && function.is_limited() {
             // Their owners may have left.
+            function.release_borrowed(&mut ledger, None);
+            // Any peer may hold a part of the new share. Reclaims and transfers in progress are cancelled.
+            ledger.borrowers = self.gateways.others().cloned().collect();
+            ledger.transferred += 1;
+            ledger.reclaimed += 1;
+        } else if !function.is_limited() {
             ledger.borrowed.clear();
+            ledger.borrowers.clear();
         }
-        let concurrency = function.spec.concurrency;
+        let concurrency = function.spec.concurrency.needing_permits();
         self.resize(&function.live.permits, concurrency.per_function, &function.id.name);
         for endpoint in &*function.endpoints {
             self.resize(&endpoint.permits, concurrency.per_pod, &endpoint.pod);
@@ -44,9 +51,9 @@ impl Allocation {
 
 /// Permit transfers. Every `ledger` argument must be the function's own.
 impl Function {
-    /// Returns whether the function has a concurrency limit.
+    /// Returns whether the function has a concurrency limit that needs permits.
     pub fn is_limited(&self) -> bool {
-        self.spec.concurrency.per_function.is_some() || self.spec.concurrency.per_pod.is_some()
+        self.spec.concurrency.needing_permits().is_set()
     }
 
     /// Returns whether requests are waiting for a permit.
@@ -62,15 +69,13 @@ impl Function {
 
     /// Returns the limits that block the next waiting request, if any.
     pub fn shortage(&self) -> Option<Shortage<'_>> {
-        let concurrency = self.spec.concurrency;
+        let concurrency = self.spec.concurrency.needing_permits();
         let is_awaited = |endpoint: &&Arc<Endpoint>| endpoint.deliveries.is_slot_awaited();
         let pod = self.live.slot_queue.is_empty().then(|| self.endpoints.iter().find(is_awaited)).flatten();
         let pod = pod.map(|endpoint| &*endpoint.pod);
-        let is_full = |permits: &Permits, in_flight| in_flight >= permits.usable();
-        let per_function =
-            concurrency.per_function.is_some() && is_full(&self.live.permits, self.live.local_in_flight());
-        let per_pod = concurrency.per_pod.is_some()
-            && self.endpoints_at(pod).all(|endpoint| is_full(&endpoint.permits, endpoint.in_flight()));
+        let per_function = concurrency.per_function.is_some() && self.live.permits.is_exhausted();
+        let per_pod =
+            concurrency.per_pod.is_some() && self.endpoints_at(pod).all(|endpoint| endpoint.permits.is_exhausted());
         (per_function || per_pod).then_some(Shortage { per_function, per_pod, pod })
     }
 
@@ -84,53 +89,55 @@ impl Function {
         self.endpoints.iter().filter(move |endpoint| pod.is_none_or(|pod| *endpoint.pod == *pod))
     }
 
-    /// Yields the permits, the in-flight count and (for a per-pod limit) the endpoint id of each limit.
-    fn limits(&self) -> impl Iterator<Item = (&Permits, u32, Option<u64>)> {
-        let concurrency = self.spec.concurrency;
-        let whole = concurrency.per_function.map(|_| (&self.live.permits, self.live.local_in_flight(), None));
+    /// Yields the permits and (for a per-pod limit) the endpoint id of each limit.
+    fn limits(&self) -> impl Iterator<Item = (&Permits, Option<u64>)> {
+        let concurrency = self.spec.concurrency.needing_permits();
+        let whole = concurrency.per_function.map(|_| (&self.live.permits, None));
         let pods = self.endpoints.iter().filter(move |_| concurrency.per_pod.is_some());
-        whole.into_iter().chain(pods.map(|endpoint| (&endpoint.permits, endpoint.in_flight(), Some(endpoint.id))))
+        whole.into_iter().chain(pods.map(|endpoint| (&endpoint.permits, Some(endpoint.id))))
     }
 
     /// Returns whether more requests are in flight than there are permits, because permits in use were given up.
     pub fn is_overcommitted(&self) -> bool {
-        self.limits().any(|(permits, in_flight, _)| in_flight > permits.usable())
+        self.limits().any(|(permits, _)| permits.used() > permits.usable())
     }
 
     /// Returns whether in-flight requests use borrowed permits.
     pub fn needs_borrowed(&self, ledger: &PermitLedger) -> bool {
-        self.limits().any(|(permits, in_flight, at)| in_flight + ledger.borrowed_at(at) > permits.usable())
+        self.limits().any(|(permits, at)| permits.used() + ledger.borrowed_at(at) > permits.usable())
     }
 
     /// Returns whether peers may be using permits that this gateway owns.
     pub fn has_transferred(&self, ledger: &PermitLedger) -> bool {
-        self.limits().any(|(permits, _, at)| permits.usable() < permits.own() + ledger.borrowed_at(at))
+        !ledger.borrowers.is_empty()
+            || self.limits().any(|(permits, at)| permits.usable() < permits.own() + ledger.borrowed_at(at))
     }
 
-    /// Makes all owned permits usable again. Every peer must have confirmed that it uses none of them.
+    /// Makes all owned permits usable again. Every borrower must have confirmed that it uses none of them.
     pub fn reclaim(&self, ledger: &mut PermitLedger) {
         ledger.reclaimed += 1;
+        ledger.borrowers.clear();
         ledger.received = Some(clock::now());
-        self.limits().for_each(|(permits, _, at)| permits.set_usable(permits.own() + ledger.borrowed_at(at)));
+        self.limits().for_each(|(permits, at)| permits.set_usable(permits.own() + ledger.borrowed_at(at)));
     }
 
     /// Stops using all permits, because peers may hold them.
     pub fn suspend(&self) {
         let _exchange = self.live.ledger.lock();
-        self.limits().for_each(|(permits, ..)| permits.set_usable(0));
+        self.limits().for_each(|(permits, _)| permits.set_usable(0));
     }
 
     /// Reserves an owned permit for a transfer, or returns `None` if none is available. Unless `is_free` is set, an
     /// in-flight request may still be using the permit; see [`Self::is_overcommitted`].
     pub fn reserve(&self, ledger: &PermitLedger, wanted: &Shortage<'_>, is_free: bool) -> Option<PermitScope> {
-        let spare = |(permits, in_flight, at): (&Permits, u32, Option<u64>)| {
-            let used = if is_free { in_flight } else { 0 };
+        let spare = |(permits, at): (&Permits, Option<u64>)| {
+            let used = if is_free { permits.used() } else { 0 };
             permits.usable().saturating_sub(ledger.borrowed_at(at).max(used))
         };
-        if wanted.per_function && spare((&self.live.permits, self.live.local_in_flight(), None)) == 0 {
+        if wanted.per_function && spare((&self.live.permits, None)) == 0 {
             return None;
         }
-        let spare_at = |endpoint: &Endpoint| spare((&endpoint.permits, endpoint.in_flight(), Some(endpoint.id)));
+        let spare_at = |endpoint: &Endpoint| spare((&endpoint.permits, Some(endpoint.id)));
         let endpoint = match wanted.per_pod {
             true => Some(self.endpoints_at(wanted.pod).max_by_key(|at| spare_at(at)).filter(|at| spare_at(at) > 0)?),
             false => None,

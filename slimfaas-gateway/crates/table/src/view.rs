@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use http::HeaderValue;
-pub use slimfaas_model::address::Address;
+use parking_lot::Mutex;
+pub use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -17,6 +18,7 @@ use crate::activity::Live;
 use crate::deliveries::DeliveryLimiter;
 use crate::permits::Permits;
 use crate::pod::Pod;
+use crate::reachability::Reachability;
 
 /// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly depends on the
 /// number of functions.
@@ -131,6 +133,8 @@ pub struct Function {
     pub pods: Vec<Pod>,
     /// Endpoints of the ready pods.
     pub endpoints: Arc<[Arc<Endpoint>]>,
+    /// Requests may be sent: there is an endpoint, and no dependency to wait for.
+    pub is_serving: bool,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
 }
@@ -154,10 +158,12 @@ pub struct Endpoint {
     pub id: u64,
     /// Name of the pod.
     pub pod: Arc<str>,
-    /// Address to connect to.
-    pub address: Address,
-    /// Prefix of request paths: starts with a slash, does not end with one.
-    pub base_path: Option<Arc<str>>,
+    /// Base URL of requests.
+    pub url: BaseUrl,
+    /// The endpoint for the pod's direct URL; see [`Self::direct`].
+    pub(crate) direct: Option<Arc<Endpoint>>,
+    /// Outcome of the latest connection attempts.
+    pub reachability: Mutex<Reachability>,
     /// HTTP version that the pod speaks.
     pub protocol: UpstreamProtocol,
     /// The `Host` header of requests to it.
@@ -177,15 +183,16 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Creates an endpoint with a new id and no permits.
-    pub fn new(pod: &Arc<str>, address: Address, base_path: Option<Arc<str>>, protocol: UpstreamProtocol) -> Self {
+    pub fn new(pod: &Arc<str>, url: BaseUrl, protocol: UpstreamProtocol) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let authority = HeaderValue::from_str(&address.to_string())
+        let authority = HeaderValue::from_str(&url.authority())
             .unwrap_or_else(|_not_a_header| HeaderValue::from_static("function"));
         Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             pod: Arc::clone(pod),
-            address,
-            base_path,
+            url,
+            direct: None,
+            reachability: Mutex::default(),
             protocol,
             authority,
             in_flight: AtomicU32::new(0),
@@ -194,6 +201,17 @@ impl Endpoint {
             retired: AtomicBool::new(false),
             avoided_until: AtomicU64::new(0),
         }
+    }
+
+    /// Returns the endpoint to connect to for requests that must reach this pod, and not any pod of its Service. Such
+    /// requests are still counted at `self`.
+    pub fn direct(self: &Arc<Self>) -> &Arc<Self> {
+        self.direct.as_ref().unwrap_or(self)
+    }
+
+    /// Returns whether connections fail, but its Service may merely not route to the pod yet.
+    pub fn is_lagging(&self) -> bool {
+        matches!(*self.reachability.lock(), Reachability::Lagging { .. })
     }
 
     /// Returns the number of requests in flight from this gateway.

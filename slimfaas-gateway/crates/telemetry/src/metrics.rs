@@ -486,11 +486,8 @@ impl Collector for FunctionCollector {
                 "Replicas that take requests.",
                 each(&|function, labels| gauge(labels, function.replicas_ready().into())),
             ),
-            gauges(
-                "slimfaas_function_wanted_replicas",
-                "Replicas that the function needs for its calls, if it scales by demand.",
-                wanted_replicas(&view),
-            ),
+            wanted_replicas(&view),
+            replica_conflicts(&view),
             gauges(
                 "slimfaas_function_problems",
                 "Annotations of the function that could not be used as they are.",
@@ -500,9 +497,23 @@ impl Collector for FunctionCollector {
     }
 }
 
-fn wanted_replicas(view: &View) -> Vec<Metric> {
+fn replica_conflicts(view: &View) -> MetricFamily {
+    let contested = view.iter().filter(|function| function.live.has_replica_conflict.load(Ordering::Relaxed));
+    gauges(
+        "slimfaas_function_replica_conflict",
+        "1 while another client keeps reverting the function's replica count.",
+        contested.map(|function| gauge(&labels_of(function), 1)).collect(),
+    )
+}
+
+fn wanted_replicas(view: &View) -> MetricFamily {
     let by_demand = view.iter().filter(|function| function.spec.scales_by_demand().is_some());
-    by_demand.map(|function| gauge(&labels_of(function), function.live.wanted.load(Ordering::Relaxed).into())).collect()
+    let wanted = |function: &Function| function.live.wanted.load(Ordering::Relaxed);
+    gauges(
+        "slimfaas_function_wanted_replicas",
+        "Replicas that the function needs for its calls, if it scales by demand.",
+        by_demand.map(|function| gauge(&labels_of(function), wanted(function).into())).collect(),
+    )
 }
 
 fn labels_of(function: &Function) -> [(&'static str, &str); 2] {

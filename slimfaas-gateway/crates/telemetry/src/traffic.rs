@@ -13,7 +13,7 @@ use slimfaas_table::start::ColdStart;
 pub(crate) const METHODS: [&str; 8] = ["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS", "OTHER"];
 
 /// Reasons of `Rejection::name`, in a fixed order.
-pub(crate) const REASONS: [&str; 31] = [
+pub(crate) const REASONS: [&str; 32] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
@@ -30,6 +30,7 @@ pub(crate) const REASONS: [&str; 31] = [
     "too-many-connections",
     "too-many-waiting",
     "wake-timeout",
+    "start-failed",
     "slot-timeout",
     "queue-full",
     "storage-full",

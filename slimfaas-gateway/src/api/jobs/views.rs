@@ -6,19 +6,23 @@ use serde::Serialize;
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
-use slimfaas_model::job::{self, EnvVar, Resources, RunState, ScheduleRequest};
+use slimfaas_model::job::{self, EnvVar, Resources, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::problem::Problem;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::RunEnd;
 use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
 use slimfaas_table::cluster::jobs::RunName;
-use slimfaas_table::cluster::seen_runs::SeenRuns;
+use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
 
 use crate::jobs::actions::in_order;
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::Jobs;
+use crate::jobs::reasons::dependency_failure;
 use crate::queue::rejection::store_rejection;
+
+/// Number of queued runs per list whose dependencies are explained. Each costs a read of its spec.
+const EXPLAINED_QUEUED_MAX: i64 = 32;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -34,8 +38,14 @@ pub(super) struct RunRow {
     reason: Option<String>,
 }
 
-/// The runs of one job. `is_defined`: the job exists even if it has no runs.
-pub(super) fn runs(jobs: &Jobs, job: &FunctionId, is_defined: bool) -> Result<Vec<RunRow>, Rejection> {
+/// The runs of one job. `is_defined`: the job exists even if it has no runs. `is_permitted`: the caller may use the
+/// job, and so may read reasons, which can name Secrets and other objects.
+pub(super) fn runs(
+    jobs: &Jobs,
+    job: &FunctionId,
+    is_defined: bool,
+    is_permitted: bool,
+) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let of_job: Vec<(RunId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
@@ -44,8 +54,12 @@ pub(super) fn runs(jobs: &Jobs, job: &FunctionId, is_defined: bool) -> Result<Ve
     }
     let created = of_job.iter().rev().filter(|(_, run)| is_created(run)).zip(1_i64..);
     let queued = of_job.iter().filter(|(_, run)| run.phase == RunPhase::Queued).zip(0_i64..);
-    let rows = created.map(|((id, run), position)| run_row(*id, run, &seen, -position));
-    Ok(rows.chain(queued.map(|((id, run), position)| run_row(*id, run, &seen, position))).collect())
+    let rows = created.map(|(run, position)| (run, -position)).chain(queued).map(|((id, run), position)| {
+        let is_explained = is_permitted && position < EXPLAINED_QUEUED_MAX;
+        let reason = if is_explained { reason(jobs, *id, run, &seen) } else { None };
+        RunRow { reason, ..run_row(*id, run, &seen, position) }
+    });
+    Ok(rows.collect())
 }
 
 /// Returns whether the run has left the queue and is not being deleted.
@@ -54,32 +68,45 @@ fn is_created(run: &JobRun) -> bool {
 }
 
 fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
-    let (status, reason) = state(id, run, seen);
     let name = match run.phase {
         RunPhase::Queued => run.job.name.to_string(),
         _ => RunName { id, job: run.job.clone() }.text(),
     };
     RunRow {
         name,
-        status,
+        status: state(id, run, seen),
         id: id.to_string(),
         position_in_queue,
         in_queue_timestamp: ticks(run.queued_ms),
         start_timestamp: run.started_ms().map_or(-1, ticks),
-        reason,
+        reason: None,
     }
 }
 
-fn state(id: RunId, run: &JobRun, seen: &SeenRuns) -> (&'static str, Option<String>) {
+fn state(id: RunId, run: &JobRun, seen: &SeenRuns) -> &'static str {
     match &run.phase {
-        RunPhase::Queued => ("Queued", None),
-        RunPhase::Finished { end: RunEnd::Succeeded, .. } => (RunState::Succeeded.as_str(), None),
-        RunPhase::Finished { end: RunEnd::Failed(reason), .. } => ("Failed", Some(reason.clone())),
+        RunPhase::Queued => "Queued",
+        RunPhase::Finished { end: RunEnd::Succeeded, .. } => RunState::Succeeded.as_str(),
+        RunPhase::Finished { end: RunEnd::Failed(_), .. } => "Failed",
         RunPhase::Started { .. } | RunPhase::Deleting { .. } => {
-            let state = seen.get(&id).map_or(&RunState::Pending, |seen| &seen.state);
-            let reason = if let RunState::Failed(reason) = state { Some(reason.clone()) } else { None };
-            (state.as_str(), reason)
+            seen.get(&id).map_or(&RunState::Pending, |seen| &seen.state).as_str()
         }
+    }
+}
+
+/// Returns why a run has failed or does not start.
+fn reason(jobs: &Jobs, id: RunId, run: &JobRun, seen: &SeenRuns) -> Option<String> {
+    let observed = seen.get(&id).and_then(SeenRun::reason);
+    match &run.phase {
+        RunPhase::Queued => {
+            let spec: RunSpec = serde_json::from_slice(&jobs.store.job_spec(id).ok()??).ok()?;
+            dependency_failure(jobs, &run.job, &spec.depends_on)
+        }
+        RunPhase::Started { is_created: false, .. } => jobs.runner.creation_failure(id),
+        RunPhase::Started { .. } | RunPhase::Deleting { .. } => observed,
+        // The stored reason may be truncated.
+        RunPhase::Finished { end: RunEnd::Failed(stored), .. } => observed.or_else(|| Some(stored.clone())),
+        RunPhase::Finished { end: RunEnd::Succeeded, .. } => None,
     }
 }
 
@@ -99,6 +126,8 @@ pub(in crate::api) struct JobStatus {
     depends_on: Vec<String>,
     schedules: Vec<ScheduleStatus>,
     running_jobs: Vec<RunningJob>,
+    /// Number of runs that were accepted and are not created yet.
+    queue_length: usize,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<Problem>,
 }
@@ -130,13 +159,13 @@ struct RunningJob {
 /// All jobs by name.
 pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView) -> Vec<JobStatus> {
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let mut running: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
-    for (id, run) in in_order(view).into_iter().filter(|(_, run)| is_created(run)) {
-        running.entry(&run.job).or_default().push((id, run));
+    let mut runs: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
+    for (id, run) in in_order(view) {
+        runs.entry(&run.job).or_default().push((id, run));
     }
     let status_of = |(id, definition): (FunctionId, Definition)| {
-        let running = running.get(&id).map_or(&[][..], Vec::as_slice);
-        job_status(jobs, &id, &definition, view, running, &seen)
+        let runs = runs.get(&id).map_or(&[][..], Vec::as_slice);
+        job_status(jobs, &id, &definition, view, runs, &seen)
     };
     jobs.definitions.all().into_iter().map(status_of).collect()
 }
@@ -146,7 +175,7 @@ fn job_status(
     id: &FunctionId,
     definition: &Definition,
     view: &JobsView,
-    running: &[(RunId, &JobRun)],
+    runs: &[(RunId, &JobRun)],
     seen: &SeenRuns,
 ) -> JobStatus {
     let spec = &definition.spec;
@@ -171,7 +200,8 @@ fn job_status(
         resources: spec.resources.clone(),
         depends_on: spec.depends_on.clone(),
         schedules: own.chain(over_http).map(|(id, request)| schedule_status(id, request, definition)).collect(),
-        running_jobs: running.iter().map(running_job).collect(),
+        running_jobs: runs.iter().filter(|(_, run)| is_created(run)).map(running_job).collect(),
+        queue_length: runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued).count(),
         problems: definition.problems.clone(),
     }
 }

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::schedule::Schedule;
-use slimfaas_model::spec::{CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
+use slimfaas_model::spec::{CONCURRENCY_DEFAULT, CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_scaler::explain::Explanation;
 use slimfaas_table::pod::Pod;
@@ -22,9 +22,6 @@ use super::rates::RequestRates;
 use crate::api::jobs::views::JobStatus;
 use crate::history::ReplicaStep;
 use crate::history::shown::{self, ColdStartView, StepRow};
-
-/// The concurrency that SlimFaas (.NET) shows for a function without a limit.
-const CONCURRENCY_DEFAULT: u32 = 10;
 
 /// A Unix time in milliseconds, serialized as seconds before `now`.
 #[derive(Clone, Copy, Debug)]
@@ -443,20 +440,27 @@ struct ScheduleTimes {
 #[serde(rename_all = "PascalCase")]
 struct TimeoutObject {
     time: String,
-    value: u64,
+    value: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    min_idle_replicas: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    min_active_replicas: Option<u32>,
 }
 
 impl ScheduleObject {
     fn of(schedule: &Schedule) -> Self {
         let time = |time: chrono::NaiveTime| time.format("%H:%M").to_string();
-        let timeouts = schedule.idle_timeouts.iter();
+        let timeouts = schedule.entries.iter().map(|entry| TimeoutObject {
+            time: time(entry.from),
+            value: entry.overrides.idle_timeout.map(|timeout| timeout.as_secs()),
+            min_idle_replicas: entry.overrides.replicas_min,
+            min_active_replicas: entry.overrides.replicas_at_start,
+        });
         Self {
             time_zone: schedule.zone.name(),
             default: ScheduleTimes {
                 wake_up: schedule.wake_ups.iter().copied().map(time).collect(),
-                scale_down_timeout: timeouts
-                    .map(|from| TimeoutObject { time: time(from.from), value: from.timeout.as_secs() })
-                    .collect(),
+                scale_down_timeout: timeouts.collect(),
             },
         }
     }

@@ -10,7 +10,7 @@ use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_model::visibility::{EventSubscription, PathRule};
 use slimfaas_scaler::explain::{Explanation, FunctionState};
 use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::view::Address;
+use slimfaas_table::view::{Address, BaseUrl};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::task::unconstrained;
 
@@ -23,8 +23,8 @@ use crate::history::{History, ReplicaStep};
 const NOW: u64 = 1_767_225_600_000;
 
 fn pod(name: &str, state: PodState, message: Option<&str>) -> Pod {
-    let address = Some(Address::Socket(([10, 1, 2, 3], 8080).into()));
-    Pod { name: name.into(), address, base_path: None, state, message: message.map(Into::into) }
+    let url = Some(BaseUrl::http(Address::Socket(([10, 1, 2, 3], 8080).into())));
+    Pod { name: name.into(), url, direct_url: None, state, message: message.map(Into::into) }
 }
 
 fn report(name: &str, visibility: Visibility, replicas_requested: u32, pods: Vec<Pod>) -> FunctionReport {
@@ -56,7 +56,7 @@ fn reading() -> StatusReading {
     let row = |name: &str, state, text: &str| FunctionRow {
         function: table.view().route(name).cloned().expect("it was put"),
         now: NOW,
-        verdict: Explanation { state, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
+        verdict: Explanation { state, concern: None, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
         unmet: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
         in_flight: 5,
         waiting: 0,

@@ -70,9 +70,9 @@ enum GatewayCommand {
     Store(StoreCommand),
     /// Run the example function.
     ExampleFunction {
-        /// The port to listen on.
-        #[arg(long, env = "PORT", default_value_t = 8080)]
-        port: u16,
+        /// The port to listen on, or several separated by commas.
+        #[arg(long, env = "PORT", default_value = "8080", value_delimiter = ',')]
+        port: Vec<u16>,
         /// The name to show in responses.
         #[arg(long, env = "FUNCTION_NAME", default_value = "example")]
         name: String,
@@ -82,6 +82,9 @@ enum GatewayCommand {
         /// Delay before listening, in milliseconds, to simulate a slow start.
         #[arg(long, env = "START_DELAY_MS", default_value_t = 0)]
         start_delay_ms: u64,
+        /// Time for which calls get 500 once it listens, in milliseconds. /health succeeds meanwhile.
+        #[arg(long, env = "LOADING_MS", default_value_t = 0)]
+        loading_ms: u64,
     },
     /// Run the example job, which prints words.
     ExampleJob {
@@ -153,8 +156,9 @@ fn main() -> ExitCode {
         GatewayCommand::Publish(event) => control_runtime().and_then(|runtime| publish::run(&runtime, *event)),
         GatewayCommand::Why(arguments) => control_runtime().and_then(|runtime| why::run(&runtime, &arguments)),
         GatewayCommand::Store(command) => control_runtime().and_then(|runtime| store::run(&runtime, command)),
-        GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms } => {
-            run_example(port, &format!("{name}-{replica}"), Duration::from_millis(start_delay_ms))
+        GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms, loading_ms } => {
+            let [delay, loading] = [start_delay_ms, loading_ms].map(Duration::from_millis);
+            run_example(&port, &format!("{name}-{replica}"), example::SlowStart { delay, loading })
         }
         GatewayCommand::ExampleJob { words, pause_ms, exit_code } => {
             run_example_job(&words, Duration::from_millis(pause_ms), exit_code)
@@ -200,6 +204,7 @@ fn warn(problems: &[Problem]) {
 fn gateway() -> Result<(), CliFailure> {
     let Loaded { mut config, warnings } = env::from_process().map_err(invalid)?;
     start_log(&config, &warnings)?;
+    source::create_temporary_store(&mut config);
     let runtime = control_runtime()?;
     let source = match &config.cluster {
         ClusterSource::Fixed(text) => {
@@ -301,13 +306,13 @@ fn control_runtime() -> Result<tokio::runtime::Runtime, CliFailure> {
     Ok(runtime.context("cannot start a runtime")?)
 }
 
-fn run_example(port: u16, name: &str, start_delay: Duration) -> Result<(), CliFailure> {
+fn run_example(ports: &[u16], name: &str, start: example::SlowStart) -> Result<(), CliFailure> {
     control_runtime()?.block_on(async {
         let mut termination = signal::Termination::listen().context("cannot listen for signals")?;
         let stop = async {
             termination.wait().await;
         };
-        Ok(example::run(port, name, start_delay, stop).await.context("the example function failed")?)
+        Ok(example::run(ports, name, start, stop).await.context("the example function failed")?)
     })
 }
 

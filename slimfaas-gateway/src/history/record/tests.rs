@@ -1,3 +1,4 @@
+use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_runtime::clock;
 use slimfaas_scaler::decide::Reason;
@@ -37,10 +38,10 @@ impl Fixture {
         self.report.replicas_requested = requested;
         let pod = |(number, state): (usize, &PodState)| Pod {
             name: format!("catalog-{number}").into(),
-            address: Some(slimfaas_table::view::Address::Socket(([127, 0, 0, 1], 1).into())),
-            base_path: None,
+            url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+            direct_url: None,
             state: state.clone(),
-            message: matches!(state, PodState::Failed(_)).then(|| "its process ended with exit code 1".into()),
+            message: None,
         };
         self.report.pods = pods.iter().enumerate().map(pod).collect();
         self.table.put(self.report.clone());
@@ -106,21 +107,31 @@ fn follower_knows_why_the_leader_scaled() {
 }
 
 #[test]
-fn failure_lasts_until_a_replica_is_ready() {
+fn only_lasting_failures_reject_calls() {
+    use FailureSeverity::{Broken, Delayed, Slow};
     let mut fixture = Fixture::new();
-    let wake = || wants(1, Reason::WaitingRequests);
-    let failed = PodState::Failed("CrashLoopBackOff".to_owned());
-    fixture.pass(1, &[PodState::Starting], wake());
-    fixture.pass(1, std::slice::from_ref(&failed), wake());
-    let since = fixture.now.millis;
-    fixture.pass(1, &[PodState::Starting], wake());
-    fixture.pass(1, &[failed], wake());
-    let lasts =
-        |fixture: &Fixture| fixture.record.seen().unwrap().failure.as_ref().map(|f| f.at(fixture.now.millis).lasts);
-    assert_eq!(lasts(&fixture), Some(Duration::from_millis(fixture.now.millis - since)));
-    assert_eq!(fixture.texts(), ["Its process ended with exit code 1."]);
-    fixture.pass(1, &[PodState::Ready], wake());
-    assert_eq!(lasts(&fixture), None);
+    fixture.pass(1, &[PodState::Starting], wants(1, Reason::Call));
+    for (seconds, severity, is_broken) in [
+        (0, Some(Slow), false),
+        (100, Some(Delayed), false),
+        (100, Some(Broken), false),
+        (4, Some(Broken), false),
+        (1, Some(Broken), true),
+        // The container is restarted, and exits again.
+        (1, Some(Delayed), false),
+        (1, Some(Broken), true),
+        (1, None, false),
+        (1, Some(Broken), false),
+        (5, Some(Broken), true),
+    ] {
+        fixture.now.millis += seconds * 1000;
+        let cause = severity.map(|severity| StartFailure::new(severity, "Error", "exit code 1"));
+        fixture.record.follow_failure(cause, fixture.now.millis);
+        assert_eq!(fixture.record.is_broken(fixture.now.millis), is_broken, "{severity:?} after {seconds} s");
+    }
+    assert_eq!(fixture.texts(), ["Error: exit code 1."]);
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    assert!(!fixture.record.is_broken(fixture.now.millis));
 }
 
 #[test]

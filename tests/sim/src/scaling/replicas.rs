@@ -16,7 +16,7 @@ pub struct Setup {
     pub start_up: f64,
     /// Calls that a replica runs at full speed.
     pub cores: f64,
-    /// Concurrency limit per replica (`NumberParallelRequestPerPod`).
+    /// Concurrency limit per replica (`NumberParallelRequestPerPod` with `LimitSynchronousCalls`).
     pub limit: Option<u32>,
     pub replicas_min: u32,
     /// Capacity, in concurrent calls, of a database that all calls share.

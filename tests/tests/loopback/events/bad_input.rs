@@ -122,7 +122,7 @@ fn private_events_and_paths_get_404() -> Result<()> {
     let private = CLOUD_EVENT.replace("reload", "secret");
     assert_eq!(publish(&gateway, "/events", &private, b"")?.without_date(), absent.without_date());
     assert_eq!(backend.requests(), []);
-    assert_eq!(publish(&gateway, "/publish-event/reload/administrator", "", b"")?.status, 204);
+    assert_eq!(publish(&gateway, "/publish-event/reload/admit", "", b"")?.status, 204);
     assert_eq!(publish(&gateway, "/publish-event/%72eload", "", b"")?.status, 204);
     Ok(())
 }

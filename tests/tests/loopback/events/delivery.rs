@@ -198,7 +198,7 @@ fn deliveries_survive_disconnect_and_drain() -> Result<()> {
 }
 
 #[test]
-fn concurrency_limit_applies_to_events() -> Result<()> {
+fn synchronous_concurrency_limit_applies_to_events() -> Result<()> {
     let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (inner_running, inner_most) = (Arc::clone(&running), Arc::clone(&most));
     let backend = Backend::start(move |_| {
@@ -213,6 +213,7 @@ fn concurrency_limit_applies_to_events() -> Result<()> {
         most.store(0, Ordering::SeqCst);
         let mut annotations = subscriber();
         annotations[limit] = json!("2");
+        annotations["SlimFaas/LimitSynchronousCalls"] = json!("true");
         let gateway = gateway(backend.address, &annotations).start()?;
         std::thread::scope(|scope| {
             let calls = |event: bool| {

@@ -46,9 +46,14 @@ impl EventSender {
         self.send(about, EventType::Warning, "NotScaled", format!("ScaleTo{to}"), error.to_owned());
     }
 
-    /// Queues a warning that a function needs its owner's attention; `text` is the scaler's explanation.
+    /// Queues a warning that a function or a run needs its owner's attention; `text` is the explanation.
     pub(super) fn attention(&self, about: ObjectReference, text: &str) {
         self.send(about, EventType::Warning, "NeedsAttention", text.to_owned(), text.to_owned());
+    }
+
+    /// Queues a warning that the API server denied the creation of a Job with `message`.
+    pub(super) fn not_created(&self, about: ObjectReference, message: &str) {
+        self.send(about, EventType::Warning, "FailedCreate", message.to_owned(), message.to_owned());
     }
 
     pub(super) fn problem(&self, about: ObjectReference, problem: &Problem) {

@@ -1,6 +1,7 @@
 //! Joins workloads and pods: which pods belong to a workload, which of them serve, and what the table should hold.
 //! Pure.
 
+mod failures;
 pub(super) mod identities;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,12 +9,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use slimfaas_config::annotations;
-use slimfaas_config::url_template::{UrlError, UrlTarget, UrlTemplate, UrlValues};
+use slimfaas_config::url_template::{PodUrls, UrlError, UrlTemplates, UrlValues};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_model::visibility::Trust;
 use slimfaas_table::FunctionReport;
 use slimfaas_table::pod::{Pod, PodState};
@@ -21,20 +22,24 @@ use slimfaas_table::start::StartPhase;
 
 use super::Uid;
 use super::autoscalers::{AutoscalerFacts, Autoscalers};
+use super::failure::StartEvents;
 use super::pod::{BARE_POD, PodFacts, PodOwner, Stage};
+use super::port::PortChoice;
 use super::readiness::{ProbeResult, ProbeTarget};
-use super::serving::{ReadinessCheck, Serving};
+use super::services::ServiceFacts;
 use super::workload::Workload;
 
-/// The workloads, pods and autoscalers that watches have reported, with the results of probes.
+/// The workloads, pods, Services and autoscalers that watches have reported, with the results of probes.
 pub(super) struct Index {
-    template: UrlTemplate,
+    templates: UrlTemplates,
     workloads: BTreeMap<Uid, Tracked>,
     by_id: BTreeMap<FunctionId, BTreeSet<Uid>>,
     pods: BTreeMap<Uid, TrackedPod>,
     by_owner: BTreeMap<PodOwner, BTreeSet<Uid>>,
     by_ip: BTreeMap<IpAddr, BTreeSet<Uid>>,
     autoscalers: Autoscalers,
+    services: BTreeMap<Uid, Arc<ServiceFacts>>,
+    pub(super) events: StartEvents,
     /// The result of `identified` may have changed since the last `take_identities_changed`.
     identities_changed: bool,
 }
@@ -48,10 +53,15 @@ struct Tracked {
 struct Parsed {
     spec: Arc<FunctionSpec>,
     problems: Vec<Problem>,
+    /// The Services that select the pod template, ordered by name.
+    services: Vec<Arc<ServiceFacts>>,
+    /// The ports of the pod template, including the chosen one.
+    ports: BTreeSet<u16>,
 }
 
 struct TrackedPod {
     facts: PodFacts,
+    port: PortChoice,
     probe: Option<ProbeResult>,
     /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
     /// counts.
@@ -73,21 +83,31 @@ impl Affected {
 }
 
 impl Index {
-    pub(super) fn new(template: UrlTemplate) -> Self {
+    pub(super) fn new(templates: UrlTemplates) -> Self {
         Self {
-            template,
+            templates,
             workloads: BTreeMap::new(),
             by_id: BTreeMap::new(),
             pods: BTreeMap::new(),
             by_owner: BTreeMap::new(),
             by_ip: BTreeMap::new(),
             autoscalers: Autoscalers::default(),
+            services: BTreeMap::new(),
+            events: StartEvents::default(),
             identities_changed: false,
         }
     }
 
-    pub(super) fn put_workload(&mut self, workload: Workload) -> Affected {
+    pub(super) fn put_workload(&mut self, mut workload: Workload) -> Affected {
         let former = self.workloads.remove(&workload.uid);
+        if let Some(Tracked { workload: former, .. }) = &former
+            && former.generation.is_some()
+            && former.generation == workload.generation
+        {
+            // A status update from before an accepted scale request must not look like another client's revert.
+            workload.replicas_requested = former.replicas_requested;
+            workload.replicas_manager.clone_from(&former.replicas_manager);
+        }
         let unchanged = former.as_ref().is_some_and(|former| former.workload == workload);
         let (id, uid) = (workload.id.clone(), Uid::clone(&workload.uid));
         let is_same_function = former.as_ref().is_some_and(|Tracked { workload: former, .. }| {
@@ -99,20 +119,66 @@ impl Index {
             former => self.parse(&workload, former.and_then(|former| former.parsed)),
         };
         self.by_id.entry(id.clone()).or_default().insert(Uid::clone(&uid));
+        let owner = workload.as_owner();
         self.workloads.insert(uid, Tracked { workload, parsed });
+        if !is_same_function {
+            self.choose_ports(&owner);
+        }
         if unchanged { Affected::default() } else { Affected { function: Some(id), dependency: true } }
+    }
+
+    /// Stores or removes a Service, and returns the functions that it selects or selected. Scans all workloads, so that
+    /// the frequent changes of pods and replicas need no scan.
+    pub(super) fn set_service(&mut self, uid: &Uid, service: Option<ServiceFacts>) -> Vec<FunctionId> {
+        let service = service.map(Arc::new);
+        let former = match &service {
+            Some(service) => self.services.insert(Uid::clone(uid), Arc::clone(service)),
+            None => self.services.remove(uid),
+        };
+        if former == service {
+            return Vec::new();
+        }
+        let workloads = self.workloads.values().map(|tracked| &tracked.workload);
+        let is_selected = |workload: &&Workload| former.iter().chain(&service).any(|one| workload.is_selected_by(one));
+        let selected: Vec<Workload> = workloads.filter(is_selected).cloned().collect();
+        let mut functions = Vec::new();
+        for workload in selected {
+            let last = self.workloads.remove(&workload.uid).and_then(|tracked| tracked.parsed);
+            let (owner, parsed) = (workload.as_owner(), self.parse(&workload, last));
+            self.workloads.insert(Uid::clone(&workload.uid), Tracked { workload, parsed });
+            self.choose_ports(&owner);
+            self.identities_changed = true;
+            functions.push(owner.into_id());
+        }
+        functions
+    }
+
+    /// Chooses the ports of a workload's pods again, after its Services may have changed.
+    fn choose_ports(&mut self, owner: &PodOwner) {
+        let pods: Vec<PodFacts> = self.owned_by(owner).cloned().collect();
+        for pod in pods {
+            self.put_pod(pod);
+        }
     }
 
     fn parse(&self, workload: &Workload, last: Option<Parsed>) -> Option<Parsed> {
         let function = workload.function.as_ref()?;
         let last = last.map(|parsed| parsed.spec);
-        let (spec, mut problems) = annotations::parse_with_last_good(&function.annotations, last.as_deref());
-        problems.extend(function.serving.as_ref().and_then(Serving::problem));
-        let ports = function.serving.as_ref().map_or(&[][..], |serving| &serving.ports);
-        if let Err(error) = self.target(&workload.id, "pod", Ipv4Addr::LOCALHOST.into(), ports) {
+        let (mut spec, mut problems) = annotations::parse_with_last_good(&function.annotations, last.as_deref());
+        let mut services: Vec<_> = self.services.values().filter(|one| workload.is_selected_by(one)).cloned().collect();
+        services.sort_by(|one, other| one.name.cmp(&other.name));
+        let fixed = self.templates.fixed_pod_port();
+        let port = function.ports.choose(&workload.id.name, &services, fixed);
+        problems.extend(port.doubt.clone());
+        if port.is_h2c && !function.annotations.contains_key(annotations::APP_PROTOCOL) {
+            spec.protocol = UpstreamProtocol::H2c;
+        }
+        let declared = function.ports.declared();
+        if let Err(error) = self.target(&workload.id, "pod", Ipv4Addr::LOCALHOST.into(), port.number, &declared) {
             problems.push(Problem::new("SlimFaas__BaseFunctionUrl", format!("its pods cannot be reached: {error}")));
         }
-        Some(Parsed { spec: Arc::new(spec), problems })
+        let ports = function.ports.numbers().chain([port.number]).chain(fixed).collect();
+        Some(Parsed { spec: Arc::new(spec), problems, services, ports })
     }
 
     pub(super) fn remove_workload(&mut self, uid: &Uid) -> Affected {
@@ -126,8 +192,14 @@ impl Index {
         let uid = Uid::clone(&facts.uid);
         let former = self.take_pod(&uid);
         let unchanged = former.as_ref().is_some_and(|former| former.facts == facts);
-        let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| probe.instance == facts.instance);
-        let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts));
+        let parsed = self.owner(&facts).and_then(|tracked| tracked.parsed.as_ref());
+        let services = parsed.map_or(&[][..], |parsed| &parsed.services);
+        let port = facts.ports.choose(&facts.owner.name, services, self.templates.fixed_pod_port());
+        // A pod of another revision may need a guard on a port that the template lacks.
+        let has_own_port = parsed.is_some_and(|parsed| port.numbers().any(|number| !parsed.ports.contains(&number)));
+        self.identities_changed |= has_own_port && former.is_none();
+        let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| is_current(*probe, &facts, &port));
+        let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts, port.number));
         let same_owner = former.as_ref().is_some_and(|former| former.facts.owner == facts.owner);
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
@@ -137,7 +209,7 @@ impl Index {
         let function = self.workload_of(&facts).map(|workload| workload.id.clone());
         // Pods without a known workload are identified by themselves.
         self.identities_changed |= function.is_none() && !same_owner;
-        self.pods.insert(uid, TrackedPod { facts, probe, was_ready });
+        self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready });
         if unchanged { Affected::default() } else { Affected::function(function) }
     }
 
@@ -171,9 +243,9 @@ impl Index {
         Some(pod)
     }
 
-    /// Records the result of a probe, unless the pod's container was restarted meanwhile.
+    /// Records the result of a probe, unless a container was restarted or the port has changed meanwhile.
     pub(super) fn put_probe_result(&mut self, uid: &Uid, probe: ProbeResult) -> Affected {
-        let Some(pod) = self.pods.get_mut(uid).filter(|pod| pod.facts.instance == probe.instance) else {
+        let Some(pod) = self.pods.get_mut(uid).filter(|pod| is_current(probe, &pod.facts, &pod.port)) else {
             return Affected::default();
         };
         pod.probe = Some(probe);
@@ -181,9 +253,10 @@ impl Index {
         Affected::function(self.workload_of(facts).map(|workload| workload.id.clone()))
     }
 
-    /// Records a replica count that the API server has accepted, before the watch reports it.
-    pub(super) fn set_requested(&mut self, uid: &Uid, replicas: u32) {
-        if let Some(tracked) = self.workloads.get_mut(uid) {
+    /// Records a replica count that the API server has accepted, unless the watch is already past `generation`.
+    pub(super) fn set_requested(&mut self, uid: &Uid, generation: Option<i64>, replicas: u32) {
+        if let Some(tracked) = self.workloads.get_mut(uid).filter(|tracked| tracked.workload.generation == generation) {
+            tracked.workload.replicas_manager = None;
             tracked.workload.replicas_requested = replicas;
         }
     }
@@ -218,7 +291,7 @@ impl Index {
     /// Returns the table entry for a function, or `None` if there is no such function.
     pub(super) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
         let Tracked { workload, parsed } = self.chosen(id)?;
-        let Parsed { spec, problems } = parsed.as_ref()?;
+        let Parsed { spec, problems, .. } = parsed.as_ref()?;
         let mut problems = problems.clone();
         problems.extend(self.pods_of(workload).find_map(wrong_port));
         let mut pods: Vec<Pod> = self.pods_of(workload).map(|pod| self.shown(id, pod)).collect();
@@ -237,24 +310,27 @@ impl Index {
 
     fn shown(&self, id: &FunctionId, pod: &TrackedPod) -> Pod {
         let facts = &pod.facts;
-        let mut ports = facts.serving.ports.clone();
-        if let Some(probe) = pod.probe {
-            ports[0] = probe.port;
-        }
-        let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, &ports).ok());
-        let (address, base_path) = target.map_or((None, None), |target| (Some(target.address), target.base_path));
-        let message = facts.message.clone();
-        Pod { name: Arc::clone(&facts.name), address, base_path, state: pod.state(), message }
+        let (port, declared) = (pod.probe.map_or(pod.port.number, |probe| probe.port), facts.ports.declared());
+        let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, port, &declared).ok());
+        let (url, direct_url) = target.map_or((None, None), |urls| (Some(urls.calls), urls.direct));
+        let state = match pod.state() {
+            // A Service routes only to pods that the kubelet calls ready, and DNS would cache an earlier lookup.
+            PodState::Ready if !facts.ready && url.as_ref().is_some_and(|url| url.is_service) => PodState::Starting,
+            state => state,
+        };
+        let message = facts.failure.as_ref().map(|failure| failure.message.as_str().into());
+        Pod { name: Arc::clone(&facts.name), url, direct_url, state, message }
     }
 
-    fn target(&self, id: &FunctionId, pod: &str, ip: IpAddr, ports: &[u16]) -> Result<UrlTarget, UrlError> {
-        self.template.target(&UrlValues {
+    fn target(&self, id: &FunctionId, pod: &str, ip: IpAddr, port: u16, ports: &[u16]) -> Result<PodUrls, UrlError> {
+        self.templates.pod_urls(&UrlValues {
             function_name: &id.name,
             namespace: &id.namespace,
             // SlimFaas (.NET) documents a Service with the function's name.
             service_name: Some(&id.name),
             pod_name: Some(pod),
             pod_ip: Some(ip),
+            pod_port: Some(port),
             pod_ports: ports,
         })
     }
@@ -265,17 +341,22 @@ impl Index {
         self.pods_of(workload).filter_map(TrackedPod::phase).max()
     }
 
-    /// Returns the function's pods that cannot receive requests yet and need a probe.
+    /// Returns the function's running pods whose port is not open yet, or that the kubelet has not reported as ready.
     pub(super) fn probe_targets(&self, id: &FunctionId) -> Vec<ProbeTarget> {
         let Some(Tracked { workload, .. }) = self.chosen(id) else { return Vec::new() };
         let wanted = |pod: &TrackedPod| {
-            let is_settled = pod.probe.is_some_and(|probe| probe.passed || pod.facts.ready);
-            let ip = pod.facts.ip.filter(|_| pod.facts.can_serve() && !is_settled)?;
+            let is_settled = pod.probe.is_some() && pod.was_ready == Some(pod.facts.instance);
+            // A container is reported as running only after the init containers and its postStart hook.
+            let runs = pod.facts.ready || pod.facts.stage == Stage::Running;
+            let ip = pod.facts.ip.filter(|_| pod.facts.can_serve() && runs && !is_settled)?;
             Some(ProbeTarget {
                 uid: Uid::clone(&pod.facts.uid),
                 instance: pod.facts.instance,
                 ip,
-                serving: pod.facts.serving.clone(),
+                port: pod.port.number,
+                // A management port may open long before the application's.
+                fallback: pod.port.fallback.filter(|_| pod.facts.ready),
+                checks: pod.facts.serving.checks.clone(),
             })
         };
         self.pods_of(workload).filter_map(wanted).collect()
@@ -362,8 +443,8 @@ impl TrackedPod {
     fn is_ready(&self) -> bool {
         let Some(probe) = self.probe.filter(|_| self.facts.can_serve()) else { return false };
         let is_first = self.was_ready != Some(self.facts.instance);
-        let can_probe = self.facts.serving.readiness != ReadinessCheck::Opaque;
-        self.facts.ready || (probe.passed && is_first && can_probe && self.facts.others_ready)
+        let runs = self.facts.stage == Stage::Running;
+        self.facts.ready || (probe.passed && is_first && runs && self.facts.others_ready)
     }
 
     fn state(&self) -> PodState {
@@ -372,7 +453,11 @@ impl TrackedPod {
             Stage::Terminating | Stage::Ended => PodState::Terminating,
             Stage::Pending(reason) => PodState::Pending(reason.clone()),
             Stage::Failing(reason) => PodState::Failed(reason.clone()),
-            Stage::Scheduled | Stage::Running => PodState::Starting,
+            Stage::Scheduled | Stage::Running => match &self.facts.failure {
+                // An init container or a sidecar fails.
+                Some(failure) if failure.is_broken() => PodState::Failed(failure.reason.clone()),
+                _ => PodState::Starting,
+            },
         }
     }
 
@@ -391,12 +476,17 @@ fn own_address(facts: &PodFacts) -> Option<IpAddr> {
     facts.ip.filter(|_| !facts.host_network && facts.stage != Stage::Ended)
 }
 
+/// Returns whether a probe result is about the pod's present containers and port.
+fn is_current(probe: ProbeResult, facts: &PodFacts, port: &PortChoice) -> bool {
+    probe.instance == facts.instance && port.numbers().any(|number| number == probe.port)
+}
+
 fn wrong_port(pod: &TrackedPod) -> Option<Problem> {
-    let declared = pod.facts.serving.ports[0];
+    let declared = pod.port.number;
     let probe = pod.probe.filter(|probe| probe.port != declared)?;
     let message =
         format!("nothing listens on the declared port {declared}; used instead: {}, the port of its probe", probe.port);
-    Some(Problem::new("containerPort", message))
+    Some(Problem::new(annotations::PORT, message))
 }
 
 fn remove_from<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {

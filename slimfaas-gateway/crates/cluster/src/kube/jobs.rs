@@ -12,11 +12,12 @@ use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt};
 use futures::stream::{self, StreamExt};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec as KubeJobSpec};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
 use kube::api::{Api, DeleteParams, ListParams, LogParams, PatchParams, PostParams};
 use kube::runtime::watcher as watch;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, RunState};
 use slimfaas_runtime::drain;
 use slimfaas_table::cluster::ClusterFuture;
@@ -182,9 +183,10 @@ impl KubeCluster {
         let index = self.index();
         let shown: SeenRuns = state
             .runs
-            .values()
-            .map(|run| {
+            .iter()
+            .map(|(uid, run)| {
                 let mut seen = run.seen.clone();
+                seen.failure = index.job_failure(uid, &run.owner);
                 // Only the pods show what a run waits for.
                 if seen.state == RunState::Pending || seen.state == RunState::Running {
                     seen.state = seen::with_pods(seen.state, index.owned_by(&run.owner));
@@ -219,12 +221,45 @@ impl KubeCluster {
         Err(RequestError { code, reason, message })
     }
 
+    /// Returns the template that Pod Security admission requires for a job without a CronJob, if any.
+    async fn required_template(&self, namespace: &str) -> Result<Option<KubeJobSpec>, JobError> {
+        match self.request(Api::<Namespace>::all(self.client.clone()).get(namespace)).await {
+            // The gateway's own user id is known to be allowed in its namespace.
+            Ok(found) => Ok(object::restricted_template(&found.metadata, rustix::process::geteuid().as_raw())),
+            // The permission is optional.
+            Err(error) if error.code == 403 => Ok(None),
+            Err(error) => Err(error.unavailable()),
+        }
+    }
+
+    /// Returns the subject of Events about a run. Until its Job exists, the run's id stands in for the UID.
+    fn run_reference(&self, run: &RunName) -> ObjectReference {
+        let state = self.jobs.state.lock();
+        let job = state.runs.iter().find(|(_, known)| known.id == run.id);
+        ObjectReference {
+            api_version: Some("batch/v1".to_owned()),
+            kind: Some("Job".to_owned()),
+            namespace: Some(run.job.namespace.to_string()),
+            name: Some(run.text()),
+            uid: Some(job.map_or_else(|| run.id.to_string(), |(uid, _)| uid.to_string())),
+            ..ObjectReference::default()
+        }
+    }
+
     async fn create_run(&self, run: &RunToStart) -> Result<(), JobError> {
-        let job = object::run(run, self.template(&run.name.job));
+        let job = match self.template(&run.name.job) {
+            None => object::run(run, Box::pin(self.required_template(&run.name.job.namespace)).await?),
+            template => object::run(run, template),
+        };
         match self.request(self.jobs_of(&run.name).create(&PostParams::default(), &job)).await {
             // An earlier leader created it.
             Err(error) if error.code == 409 && error.reason == "AlreadyExists" => Ok(()),
-            Err(error) if matches!(error.code, 400 | 422) => Err(JobError::Refused(error.message)),
+            Err(error) if error.code != 0 => {
+                // All gateways learn the message by watching this Event.
+                self.event_sender.not_created(self.run_reference(&run.name), &error.message);
+                let is_final = matches!(error.code, 400 | 422);
+                Err(if is_final { JobError::Refused(error.message) } else { error.unavailable() })
+            }
             done => done.map(drop).map_err(RequestError::unavailable),
         }
     }
@@ -329,6 +364,14 @@ impl JobRunner for KubeCluster {
 
     fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
         Box::pin(self.open_log(run, follow))
+    }
+
+    fn creation_failure(&self, run: RunId) -> Option<String> {
+        self.index().events.about(&run.to_string()).map(ToString::to_string)
+    }
+
+    fn report_failure(&self, run: &RunName, reason: &str) {
+        self.event_sender.attention(self.run_reference(run), reason);
     }
 }
 

@@ -3,11 +3,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod as PodObject, PodCondition, PodStatus};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod as PodObject, PodCondition, PodSpec, PodStatus};
 use kube::ResourceExt;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 
 use super::Uid;
+use super::failure::{evicted_at, pod_failure};
+use super::port::PodPorts;
 use super::serving::{self, Serving};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -20,13 +23,16 @@ pub(super) struct PodFacts {
     /// The pod shares its node's address, which therefore does not identify it.
     pub(super) host_network: bool,
     pub(super) serving: Serving,
-    /// Restart count of the serving container; probe results of earlier instances are stale.
+    pub(super) ports: PodPorts,
+    /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
     pub(super) instance: i32,
     pub(super) stage: Stage,
-    /// Message from Kubernetes that explains why the pod is pending or failing.
-    pub(super) message: Option<Arc<str>>,
+    /// The reason why the pod is pending or failing, as far as its status shows.
+    pub(super) failure: Option<StartFailure>,
+    /// Time at which the kubelet evicted or rejected the pod, in Unix seconds.
+    pub(super) evicted_at: Option<i64>,
     pub(super) ready: bool,
-    /// All readiness gates and containers are ready, except possibly the serving container.
+    /// Nothing but the probes of the serving container can keep the pod from being ready.
     pub(super) others_ready: bool,
 }
 
@@ -74,7 +80,7 @@ impl PodFacts {
     pub(super) fn of(object: &PodObject) -> Option<Self> {
         let spec = object.spec.as_ref()?;
         let status = object.status.clone().unwrap_or_default();
-        let container = serving::container(&spec.containers)?;
+        let container = serving::container(spec, object.annotations())?;
         let own = container_status(&status, &container.name);
         Some(Self {
             uid: object.uid()?.into(),
@@ -83,17 +89,14 @@ impl PodFacts {
             owner: owner(object)?,
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             host_network: spec.host_network == Some(true),
-            serving: Serving::of(&spec.containers)?,
-            instance: own.map_or(0, |own| own.restart_count),
+            serving: Serving::of(spec, container),
+            ports: PodPorts::of(spec, object.annotations()),
+            instance: container_statuses(&status).map(|container| container.restart_count).fold(0, i32::wrapping_add),
             stage: stage(object, &status, own),
-            message: message(&status, own).map(Arc::from),
+            failure: pod_failure(object),
+            evicted_at: evicted_at(object),
             ready: condition(&status, "Ready").is_some_and(is_true),
-            others_ready: others_ready(&spec.containers, container, &status)
-                && spec
-                    .readiness_gates
-                    .iter()
-                    .flatten()
-                    .all(|gate| condition(&status, &gate.condition_type).is_some_and(is_true)),
+            others_ready: others_ready(spec, container, &status),
         })
     }
 
@@ -143,38 +146,22 @@ fn stage(object: &PodObject, status: &PodStatus, own: Option<&ContainerStatus>) 
     }
 }
 
-/// Explains why the pod is not running: a container cannot start or has exited, or no node fits.
-fn message(status: &PodStatus, own: Option<&ContainerStatus>) -> Option<String> {
-    let Some(own) = own else {
-        return condition(status, "PodScheduled").filter(|condition| !is_true(condition))?.message.clone();
-    };
-    let state = own.state.as_ref()?;
-    if state.running.is_some() {
-        return None;
-    }
-    let waiting = state.waiting.as_ref();
-    // While a container waits to be restarted, its message only says how long.
-    let is_restarting = waiting.is_none_or(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"));
-    let last = state.terminated.as_ref().or(own.last_state.as_ref()?.terminated.as_ref());
-    match last.filter(|_| is_restarting) {
-        Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => {
-            Some("its process used more memory than its limit and was killed".to_owned())
-        }
-        Some(ended) => Some(format!("its process ended with exit code {}", ended.exit_code)),
-        None => waiting?.message.clone(),
-    }
+fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
+    status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
 }
 
 fn container_status<'a>(status: &'a PodStatus, name: &str) -> Option<&'a ContainerStatus> {
-    status.container_statuses.iter().flatten().find(|container| container.name == name)
+    container_statuses(status).find(|container| container.name == name)
 }
 
-/// Returns whether all containers except the serving one are ready.
-fn others_ready(containers: &[Container], serving: &Container, status: &PodStatus) -> bool {
-    containers
-        .iter()
-        .filter(|other| other.name != serving.name)
-        .all(|other| container_status(status, &other.name).is_some_and(|other| other.ready))
+/// Returns whether the pod meets all conditions of readiness, except possibly the probes of the serving container.
+fn others_ready(spec: &PodSpec, serving: &Container, status: &PodStatus) -> bool {
+    let is_ready = |container: &Container| container_status(status, &container.name).is_some_and(|found| found.ready);
+    let holds = |kind: &str| condition(status, kind).is_some_and(is_true);
+    // The pods of an unreachable node are not ready, although their containers are.
+    (holds("Ready") || !is_ready(serving))
+        && serving::running_containers(spec).all(|other| other.name == serving.name || is_ready(other))
+        && spec.readiness_gates.iter().flatten().all(|gate| holds(&gate.condition_type))
 }
 
 fn condition<'a>(status: &'a PodStatus, kind: &str) -> Option<&'a PodCondition> {
@@ -285,39 +272,16 @@ mod tests {
     }
 
     #[test]
-    fn message_says_why_a_pod_does_not_run() {
-        let check = |changes: Value, expected: Option<&str>| {
-            assert_eq!(facts(changes.clone()).message.as_deref(), expected, "{changes}");
-        };
-        let container = |state: Value, last: Value| {
-            json!({"status": {"containerStatuses": [{
-                "name": "main", "ready": false, "restartCount": 0, "image": "", "imageID": "",
-                "state": state, "lastState": last,
-            }]}})
-        };
-        check(json!({}), None);
-        let full = json!([{"type": "PodScheduled", "status": "False", "message": "0/3 nodes are available"}]);
-        check(json!({"status": {"containerStatuses": [], "conditions": full}}), Some("0/3 nodes are available"));
-        let pull = json!({"waiting": {"reason": "ErrImagePull", "message": "x:1: not found"}});
-        check(container(pull, json!({})), Some("x:1: not found"));
-        let restarting = json!({"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 5m0s"}});
-        check(container(restarting.clone(), json!({})), Some("back-off 5m0s"));
-        let ended = json!({"terminated": {"exitCode": 3, "reason": "Error"}});
-        check(container(restarting.clone(), ended.clone()), Some("its process ended with exit code 3"));
-        check(container(ended, json!({})), Some("its process ended with exit code 3"));
-        let killed = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}});
-        check(container(restarting, killed), Some("its process used more memory than its limit and was killed"));
-    }
-
-    #[test]
     fn others_ready_includes_gates_and_other_containers() {
         let gate = json!([{"conditionType": "example.com/gate"}]);
         let check = |changes: Value, expected: bool| {
             assert_eq!(facts(changes.clone()).others_ready, expected, "{changes}");
         };
         check(json!({"spec": {"readinessGates": gate}}), false);
-        let open = json!([{"type": "example.com/gate", "status": "True"}]);
+        let open = json!([{"type": "example.com/gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
         check(json!({"spec": {"readinessGates": gate}, "status": {"conditions": open}}), true);
+        check(json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}), false);
+        check(json!({"spec": {"initContainers": [{"name": "proxy", "restartPolicy": "Always"}]}}), false);
         let two = json!([{"name": "main", "ports": [{"containerPort": 8080}]}, {"name": "sidecar"}]);
         check(json!({"spec": {"containers": two}}), false);
         let mut statuses = json!([

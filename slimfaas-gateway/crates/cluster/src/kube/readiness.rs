@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_table::probe::{Probe, StartPolicy, wait_ready};
+use slimfaas_runtime::clock;
+use slimfaas_table::probe::{HealthPolicy, Probe, StartPolicy, wait_ready, watch_health};
 use slimfaas_table::view::Address;
 
 use super::Uid;
 use super::pod::PodFacts;
-use super::serving::{ReadinessCheck, Serving};
+use super::serving::ReadinessCheck;
 
 /// A starting pod that must pass a probe before it receives requests.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,7 +17,11 @@ pub(super) struct ProbeTarget {
     pub(super) uid: Uid,
     pub(super) instance: i32,
     pub(super) ip: IpAddr,
-    pub(super) serving: Serving,
+    pub(super) port: u16,
+    /// The port to use if only it is open.
+    pub(super) fallback: Option<u16>,
+    /// The probes that must succeed, in order; `None` if the kubelet decides.
+    pub(super) checks: Option<Vec<ReadinessCheck>>,
 }
 
 /// The probe result for one instance of a pod.
@@ -25,16 +29,14 @@ pub(super) struct ProbeTarget {
 pub(super) struct ProbeResult {
     pub(super) instance: i32,
     pub(super) port: u16,
-    /// The readiness probe succeeds, as far as the gateway can run it.
+    /// The startup and readiness probes succeed.
     pub(super) passed: bool,
 }
 
 impl ProbeResult {
     /// Reuses the kubelet's result if it has probed the serving port. A probe from the gateway would thaw a frozen pod.
-    pub(super) fn of_kubelet(pod: &PodFacts) -> Option<Self> {
-        let port = pod.serving.ports[0];
-        let has_passed =
-            pod.ready && matches!(pod.serving.readiness, ReadinessCheck::Http { port: probed, .. } if probed == port);
+    pub(super) fn of_kubelet(pod: &PodFacts, port: u16) -> Option<Self> {
+        let has_passed = pod.ready && pod.serving.answers_on == Some(port);
         has_passed.then_some(Self { instance: pod.instance, port, passed: true })
     }
 }
@@ -48,31 +50,38 @@ const DECLARED_PORT_GRACE: Duration = Duration::from_secs(2);
 /// Duration of one round of probes. Rounds repeat for as long as the pod exists.
 const ROUND: Duration = Duration::from_secs(3600);
 
-/// Probes a pod until it is ready, and reports each step to `found`. Drop the future when the pod ends.
+/// Timing of the checks of a pod that serves but is not ready yet, equal to the kubelet's defaults.
+const HEALTH: HealthPolicy = HealthPolicy { period: Duration::from_secs(10), timeout: RESPONSE_TIMEOUT };
+
+/// Probes a running pod and reports each step to `found`. Drop the future when the kubelet takes over or the pod ends.
 pub(super) async fn probe_pod(pod: ProbeTarget, mut found: impl FnMut(ProbeResult)) {
+    // The container started before this instant, so initial delays are never cut short.
+    let began = clock::now();
     let port = serving_port(&pod).await;
-    let mut result = ProbeResult { instance: pod.instance, port, passed: false };
-    until_ready(pod.ip, port, &Probe::Tcp).await;
-    match &pod.serving.readiness {
-        ReadinessCheck::Opaque => found(result),
-        ReadinessCheck::Tcp { port: probed } if *probed == port => {
-            result.passed = true;
-            found(result);
+    let mut report = |passed| found(ProbeResult { instance: pod.instance, port, passed });
+    report(false);
+    let Some(checks) = &pod.checks else { return };
+    let mut last = (port, Probe::Tcp);
+    for check in checks {
+        if let Some(delay) = check.initial_delay.checked_sub(began.elapsed()) {
+            tokio::time::sleep(delay).await;
         }
-        readiness => {
-            found(result);
-            let (probe, probed) = probe(readiness, &pod);
-            until_ready(pod.ip, probed, &probe).await;
-            result.passed = true;
-            found(result);
-        }
+        last = (check.port, check.path.clone().map_or(Probe::Tcp, Probe::HttpSuccess));
+        until_ready(pod.ip, last.0, &last.1).await;
     }
+    report(true);
+    // If the probe fails again before the kubelet has seen it succeed, the pod's status does not change.
+    let address = Address::Socket(SocketAddr::new(pod.ip, last.0));
+    match watch_health(&address, &last.1, HEALTH, report).await {}
 }
 
-/// The declared port, or the port of the probe if only that one is open.
+/// Waits until the chosen port is open and returns it, or the fallback if only that one opens.
 async fn serving_port(pod: &ProbeTarget) -> u16 {
-    let declared = pod.serving.ports[0];
-    let Some(undeclared) = pod.serving.undeclared else { return declared };
+    let declared = pod.port;
+    let Some(undeclared) = pod.fallback else {
+        until_ready(pod.ip, declared, &Probe::Tcp).await;
+        return declared;
+    };
     // The first open port wins; the declared one is checked first.
     tokio::select! {
         biased;
@@ -82,17 +91,6 @@ async fn serving_port(pod: &ProbeTarget) -> u16 {
     match tokio::time::timeout(DECLARED_PORT_GRACE, until_ready(pod.ip, declared, &Probe::Tcp)).await {
         Ok(()) => declared,
         Err(_elapsed) => undeclared,
-    }
-}
-
-fn probe(readiness: &ReadinessCheck, pod: &ProbeTarget) -> (Probe, u16) {
-    match readiness {
-        // Over HTTP/1.1 whatever the function speaks, like the kubelet.
-        ReadinessCheck::Http { path, port } => {
-            (Probe::Http { path: path.clone(), protocol: UpstreamProtocol::Http1 }, *port)
-        }
-        ReadinessCheck::Tcp { port } => (Probe::Tcp, *port),
-        ReadinessCheck::Opaque => (Probe::Tcp, pod.serving.ports[0]),
     }
 }
 

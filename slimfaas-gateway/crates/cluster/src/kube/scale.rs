@@ -11,6 +11,7 @@ use slimfaas_table::cluster::{ScaleError, Scaling};
 use slimfaas_table::start::StartPhase;
 use tokio::time::timeout;
 
+use super::workload::FIELD_MANAGER;
 use super::{KubeCluster, Uid};
 
 /// Timeout of a request to the API server; the scaler retries.
@@ -25,9 +26,9 @@ impl KubeCluster {
             let index = self.index();
             index
                 .function_workload(function)
-                .map(|workload| (Uid::clone(&workload.uid), workload.kind, workload.reference()))
+                .map(|workload| (Uid::clone(&workload.uid), workload.generation, workload.kind, workload.reference()))
         };
-        let (uid, kind, about) = found.ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+        let (uid, generation, kind, about) = found.ok_or_else(|| ScaleError::Unknown(function.clone()))?;
         // A Scale object omits zero, which the patch's test sees as null.
         let expected = if *from == 0 { json!(null) } else { json!(from) };
         let patch = serde_json::from_value(json!([
@@ -39,16 +40,19 @@ impl KubeCluster {
         let answer = timeout(RESPONSE_TIMEOUT, self.send(kind, scaling, &patch)).await;
         match answer {
             Ok(Ok(())) => {}
+            // Admission control chooses its own status code; a policy's default is that of a failed test.
+            Ok(Err(kube::Error::Api(status))) if status.code == 403 || status.message.contains(" denied ") => {
+                self.permissions.explain_status(&status);
+                self.event_sender.not_scaled(about, *to, &status.message);
+                return Err(ScaleError::Denied(status.message));
+            }
             Ok(Err(kube::Error::Api(status))) if is_outdated(status.code) => return Err(ScaleError::Outdated),
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => {
                 return Err(ScaleError::Unknown(function.clone()));
             }
             failed => {
                 let error = match failed {
-                    Ok(Err(error)) => {
-                        self.permissions.explain(&error);
-                        error.to_string()
-                    }
+                    Ok(Err(error)) => error.to_string(),
                     _ => format!("no response in {} s", RESPONSE_TIMEOUT.as_secs()),
                 };
                 self.event_sender.not_scaled(about, *to, &error);
@@ -58,7 +62,7 @@ impl KubeCluster {
         self.table.note_start(function, StartPhase::Accepted, clock::now());
         let report = {
             let mut index = self.index();
-            index.set_requested(&uid, *to);
+            index.set_requested(&uid, generation, *to);
             index.report(function)
         };
         if let Some(report) = report {
@@ -70,7 +74,8 @@ impl KubeCluster {
 
     async fn send(&self, kind: WorkloadKind, scaling: &Scaling, patch: &Patch<()>) -> kube::Result<()> {
         let (namespace, name) = (&*scaling.function.namespace, &*scaling.function.name);
-        let (client, params) = (self.client.clone(), PatchParams::default());
+        let client = self.client.clone();
+        let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         match kind {
             WorkloadKind::Deployment => {
                 Api::<Deployment>::namespaced(client, namespace).patch_scale(name, &params, patch).await.map(drop)

@@ -1,121 +1,110 @@
-//! Derives the serving port and the readiness probe of a pod from its containers. Pure.
+//! Finds the container that runs a pod's application, and those of its probes that the gateway can run. Pure.
 
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Probe as ProbeObject};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Container, PodSpec, Probe as ProbeObject};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use slimfaas_model::problem::Problem;
 
-/// The port of pods that declare none.
-const PORT_ASSUMED: u16 = 8080;
-
-/// The ports and the readiness probe of a pod.
+/// The startup and readiness probes of the serving container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Serving {
-    /// The declared container ports in order, as indexed by `{pod_port_N}`. Never empty: see [`Serving::assumed`].
-    pub(super) ports: Vec<u16>,
-    /// Source of the fallback in `ports`, if no port was declared.
-    pub(super) assumed: Option<Assumed>,
-    pub(super) readiness: ReadinessCheck,
-    /// The port of its probe, if no container declares it: used when nothing listens on the declared port.
-    pub(super) undeclared: Option<u16>,
+    /// The probes that must succeed, in order; `None` if only the kubelet can decide.
+    pub(super) checks: Option<Vec<ReadinessCheck>>,
+    /// The port of the HTTP readiness probe, on which a ready pod is known to listen.
+    pub(super) answers_on: Option<u16>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Assumed {
-    FromProbe,
-    FromNothing,
-}
-
-/// The serving container's readiness probe, as far as the gateway can run it.
+/// A probe that the gateway can run in the same way as the kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ReadinessCheck {
-    /// GET of this path.
-    Http { path: String, port: u16 },
-    /// A TCP connection attempt; also used for pods without a probe.
-    Tcp { port: u16 },
-    /// A probe that only the kubelet can run (exec, gRPC, TLS, headers, a success threshold above 1).
-    Opaque,
+pub(super) struct ReadinessCheck {
+    pub(super) port: u16,
+    /// Path of the GET request; `None` for a TCP probe.
+    pub(super) path: Option<String>,
+    pub(super) initial_delay: Duration,
 }
 
 impl Serving {
-    /// Reads the ports and probes of `containers`, or returns `None` if there are no containers.
-    pub(super) fn of(containers: &[Container]) -> Option<Self> {
-        let serving = container(containers)?;
-        let mut ports: Vec<u16> = containers.iter().flat_map(declared_ports).collect();
-        let probes = [&serving.readiness_probe, &serving.startup_probe, &serving.liveness_probe];
-        let probed = probes.into_iter().flatten().find_map(|probe| probed_port(probe, serving));
-        let mut assumed = None;
-        if ports.is_empty() {
-            assumed = Some(if probed.is_some() { Assumed::FromProbe } else { Assumed::FromNothing });
-            ports.push(probed.unwrap_or(PORT_ASSUMED));
+    /// Reads the probes of `container`, which is part of `spec`.
+    pub(super) fn of(spec: &PodSpec, container: &Container) -> Self {
+        let probes = [&container.startup_probe, &container.readiness_probe].into_iter().flatten();
+        let checks: Option<Vec<ReadinessCheck>> = probes.map(|probe| readiness_check(probe, container)).collect();
+        let over_http = container.readiness_probe.as_ref().filter(|probe| probe.http_get.is_some());
+        Self {
+            // On the node's network, another process may answer the probes.
+            checks: checks.filter(|_| spec.host_network != Some(true)),
+            answers_on: over_http.and_then(|probe| probed_port(probe, container)),
         }
-        let undeclared = probed.filter(|port| !ports.contains(port));
-        let readiness = match &serving.readiness_probe {
-            Some(probe) => readiness(probe, serving),
-            None => ReadinessCheck::Tcp { port: ports[0] },
-        };
-        Some(Self { ports, assumed, readiness, undeclared })
-    }
-
-    /// Returns the problem to report if no port is declared.
-    pub(super) fn problem(&self) -> Option<Problem> {
-        let source = match self.assumed? {
-            Assumed::FromProbe => "the port of its probe",
-            Assumed::FromNothing => "the default",
-        };
-        let message = format!("no container of the pod declares a port; used instead: {}, {source}", self.ports[0]);
-        Some(Problem::new("containerPort", message))
     }
 }
 
-/// Returns the serving container: the first that declares a port, or else the first.
-pub(super) fn container(containers: &[Container]) -> Option<&Container> {
-    containers.iter().find(|container| declared_ports(container).next().is_some()).or_else(|| containers.first())
+/// Returns the serving container: the first main container that declares a port, or else the first. Readiness does not
+/// depend on this guess, since the kubelet must report all other containers as ready.
+pub(super) fn container<'a>(spec: &'a PodSpec, annotations: &BTreeMap<String, String>) -> Option<&'a Container> {
+    main_containers(spec, annotations)
+        .into_iter()
+        .min_by_key(|container| container.ports.as_ref().is_none_or(Vec::is_empty))
 }
 
-fn declared_ports(container: &Container) -> impl Iterator<Item = u16> + '_ {
-    let ports = container.ports.iter().flatten();
-    ports
-        .filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"))
-        .filter_map(|port| u16::try_from(port.container_port).ok())
+/// Returns the containers that may run the application: the default container, else those not named like a sidecar.
+pub(super) fn main_containers<'a>(spec: &'a PodSpec, annotations: &BTreeMap<String, String>) -> Vec<&'a Container> {
+    let default = annotations.get("kubectl.kubernetes.io/default-container");
+    let rank = |container: &Container| {
+        let mut words = container.name.split('-');
+        let is_sidecar = words.any(|word| matches!(word, "exporter" | "metrics" | "reloader" | "istio" | "linkerd"));
+        (default == Some(&container.name), !is_sidecar)
+    };
+    let best = spec.containers.iter().map(rank).max();
+    spec.containers.iter().filter(|container| Some(rank(container)) == best).collect()
 }
 
-fn readiness(probe: &ProbeObject, container: &Container) -> ReadinessCheck {
-    // The gateway would trust the first success.
-    if probe.success_threshold.is_some_and(|successes| successes > 1) {
-        return ReadinessCheck::Opaque;
+/// Returns the containers that run for the pod's lifetime, including native sidecars (KEP-753).
+pub(super) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let init = spec.init_containers.iter().flatten();
+    spec.containers.iter().chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
+}
+
+/// Returns the ports of a container's probes, starting with the readiness probe.
+pub(super) fn probed_ports(container: &Container) -> impl Iterator<Item = u16> {
+    let probes = [&container.readiness_probe, &container.startup_probe, &container.liveness_probe];
+    probes.into_iter().flatten().filter_map(move |probe| probed_port(probe, container))
+}
+
+/// Converts a port number of the Kubernetes API, or returns `None` if it is not from 1 to 65535.
+pub(super) fn valid_port(number: i32) -> Option<u16> {
+    u16::try_from(number).ok().filter(|number| *number != 0)
+}
+
+/// Converts a TCP or plain HTTP probe whose first success counts.
+fn readiness_check(probe: &ProbeObject, container: &Container) -> Option<ReadinessCheck> {
+    let get = probe.http_get.as_ref();
+    let is_plain_http = get.is_some_and(|get| {
+        get.scheme.as_deref() != Some("HTTPS") && get.http_headers.as_ref().is_none_or(Vec::is_empty)
+    });
+    if !(is_plain_http || probe.tcp_socket.is_some()) || probe.success_threshold > Some(1) {
+        return None;
     }
-    if let Some(get) = &probe.http_get {
-        return http(get, container).unwrap_or(ReadinessCheck::Opaque);
-    }
-    let tcp = probe.tcp_socket.as_ref().filter(|tcp| tcp.host.is_none());
-    tcp.and_then(|tcp| port_number(&tcp.port, container))
-        .map_or(ReadinessCheck::Opaque, |port| ReadinessCheck::Tcp { port })
+    let path = get.map(|get| get.path.as_deref().unwrap_or_default());
+    Some(ReadinessCheck {
+        port: probed_port(probe, container)?,
+        path: path.map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path))),
+        initial_delay: Duration::from_secs(u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?),
+    })
 }
 
-fn http(get: &HTTPGetAction, container: &Container) -> Option<ReadinessCheck> {
-    let is_plain = get.scheme.as_deref().is_none_or(|scheme| scheme == "HTTP")
-        && get.host.is_none()
-        && get.http_headers.as_ref().is_none_or(Vec::is_empty);
-    let port = port_number(&get.port, container).filter(|_| is_plain)?;
-    let path = get.path.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| "/".to_owned());
-    let path = if path.starts_with('/') { path } else { format!("/{path}") };
-    Some(ReadinessCheck::Http { path, port })
-}
-
+/// Returns the port of a probe that connects to the pod's address. Names refer to ports of the same container.
 fn probed_port(probe: &ProbeObject, container: &Container) -> Option<u16> {
-    let http = probe.http_get.as_ref().map(|get| &get.port);
-    let port = http.or_else(|| probe.tcp_socket.as_ref().map(|tcp| &tcp.port))?;
-    port_number(port, container)
-}
-
-/// A probe names a port by its number or by its name in the same container.
-fn port_number(port: &IntOrString, container: &Container) -> Option<u16> {
+    let (host, port) = match (&probe.http_get, &probe.tcp_socket) {
+        (Some(get), _) => (&get.host, &get.port),
+        (_, Some(tcp)) => (&tcp.host, &tcp.port),
+        _ => return valid_port(probe.grpc.as_ref()?.port),
+    };
     match port {
-        IntOrString::Int(number) => u16::try_from(*number).ok().filter(|number| *number != 0),
+        _ if host.is_some() => None,
+        IntOrString::Int(number) => valid_port(*number),
         IntOrString::String(name) => {
-            let mut ports = container.ports.iter().flatten();
-            let named = ports.find(|port| port.name.as_deref() == Some(name));
-            named.and_then(|port| u16::try_from(port.container_port).ok()).or_else(|| name.parse().ok())
+            let named = container.ports.iter().flatten().find(|port| port.name.as_ref() == Some(name))?;
+            valid_port(named.container_port)
         }
     }
 }
@@ -126,68 +115,42 @@ mod tests {
 
     use super::*;
 
-    fn serving(containers: Value) -> Serving {
-        let containers: Vec<Container> = serde_json::from_value(containers).expect("containers");
-        Serving::of(&containers).expect("a container")
+    fn checks(startup: &Value, readiness: &Value, host_network: bool) -> Option<Vec<ReadinessCheck>> {
+        let spec = json!({"hostNetwork": host_network, "containers": [{
+            "name": "main", "ports": [{"name": "web", "containerPort": 5000}],
+            "startupProbe": startup, "readinessProbe": readiness,
+        }]});
+        let spec: PodSpec = serde_json::from_value(spec).expect("a pod spec");
+        Serving::of(&spec, &spec.containers[0]).checks
     }
 
     #[test]
-    fn the_first_declared_port_serves() {
-        let all = serving(json!([
-            {"name": "sidecar"},
-            {"name": "main", "ports": [{"containerPort": 53, "protocol": "UDP"}, {"containerPort": 5000},
-                {"containerPort": 9090, "protocol": "TCP"}]},
-            {"name": "other", "ports": [{"containerPort": 1}]},
-        ]));
-        assert_eq!(all.ports, [5000, 9090, 1]);
-        assert_eq!((all.assumed, all.undeclared), (None, None));
-        assert_eq!(all.readiness, ReadinessCheck::Tcp { port: 5000 });
-        assert_eq!(all.problem(), None);
+    fn startup_probe_precedes_readiness_probe() {
+        let startup = json!({"httpGet": {"path": "started", "port": "web", "scheme": "HTTP"}});
+        let readiness = json!({"tcpSocket": {"port": 81}, "initialDelaySeconds": 15, "successThreshold": 1});
+        let expected = vec![
+            ReadinessCheck { port: 5000, path: Some("/started".to_owned()), initial_delay: Duration::ZERO },
+            ReadinessCheck { port: 81, path: None, initial_delay: Duration::from_secs(15) },
+        ];
+        assert_eq!(checks(&startup, &readiness, false), Some(expected));
+        assert_eq!(checks(&Value::Null, &Value::Null, false), Some(Vec::new()));
     }
 
     #[test]
     fn only_plain_http_and_tcp_probes_run_in_the_gateway() {
-        let check = |probe: Value, expected: ReadinessCheck| {
-            let ports = json!([{"name": "web", "containerPort": 5000}]);
-            let found = serving(json!([{"name": "main", "ports": ports, "readinessProbe": probe}]));
-            assert_eq!(found.readiness, expected, "{probe}");
-        };
-        let http = |path: &str, port| ReadinessCheck::Http { path: path.to_owned(), port };
-        check(json!({"httpGet": {"path": "/health", "port": 5000}}), http("/health", 5000));
-        check(json!({"httpGet": {"path": "health", "port": "web", "scheme": "HTTP"}}), http("/health", 5000));
-        check(json!({"httpGet": {"port": 81}}), http("/", 81));
-        check(json!({"tcpSocket": {"port": "web"}}), ReadinessCheck::Tcp { port: 5000 });
+        let plain = json!({"httpGet": {"port": 5000}});
+        assert_eq!(checks(&plain, &plain, true), None);
         for opaque in [
             json!({"exec": {"command": ["true"]}}),
             json!({"grpc": {"port": 5000}}),
             json!({"httpGet": {"port": 5000, "scheme": "HTTPS"}}),
             json!({"httpGet": {"port": 5000, "httpHeaders": [{"name": "Host", "value": "x"}]}}),
             json!({"httpGet": {"port": 5000, "host": "10.0.0.1"}}),
+            json!({"tcpSocket": {"port": 5000, "host": "10.0.0.1"}}),
             json!({"httpGet": {"port": "nowhere"}}),
             json!({"httpGet": {"port": 5000}, "successThreshold": 2}),
         ] {
-            check(opaque, ReadinessCheck::Opaque);
+            assert_eq!((checks(&opaque, &plain, false), checks(&plain, &opaque, false)), (None, None), "{opaque}");
         }
-    }
-
-    #[test]
-    fn falls_back_to_the_probe_port() {
-        let probed = serving(json!([{"name": "main", "livenessProbe": {"tcpSocket": {"port": 3306}}}]));
-        assert_eq!((&probed.ports[..], probed.assumed), (&[3306][..], Some(Assumed::FromProbe)));
-        assert_eq!(
-            probed.problem().map(|problem| problem.to_string()).as_deref(),
-            Some("containerPort: no container of the pod declares a port; used instead: 3306, the port of its probe"),
-        );
-        let silent = serving(json!([{"name": "main"}]));
-        assert_eq!((&silent.ports[..], silent.assumed), (&[8080][..], Some(Assumed::FromNothing)));
-    }
-
-    #[test]
-    fn a_probe_on_another_port_is_remembered() {
-        let probe = json!({"httpGet": {"path": "/health", "port": 5000}});
-        let seed = serving(json!([
-            {"name": "main", "ports": [{"containerPort": 50004}], "readinessProbe": probe}
-        ]));
-        assert_eq!((&seed.ports[..], seed.undeclared), (&[50004][..], Some(5000)));
     }
 }

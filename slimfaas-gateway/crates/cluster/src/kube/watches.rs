@@ -7,7 +7,7 @@ use std::pin::Pin;
 use futures::stream::{self, Stream, StreamExt};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::Api;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch};
@@ -16,7 +16,9 @@ use serde::de::DeserializeOwned;
 
 use super::Uid;
 use super::autoscalers::AutoscalerFacts;
+use super::failure::StartEvent;
 use super::pod::PodFacts;
+use super::services::ServiceFacts;
 use super::workload::Workload;
 
 /// Objects per page of a list; bounds memory use at startup in a large namespace.
@@ -34,6 +36,8 @@ pub(super) enum Change {
     PodGone(Uid),
     Autoscaler(Box<AutoscalerFacts>),
     AutoscalerGone(Uid),
+    Service(Box<ServiceFacts>),
+    ServiceGone(Uid),
     /// The first list of one kind is complete.
     Listed(Kind),
     /// The watch of one kind failed; it is retried.
@@ -46,10 +50,12 @@ pub(super) enum Kind {
     StatefulSets,
     Pods,
     Autoscalers,
+    Services,
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 4] = [Self::Deployments, Self::StatefulSets, Self::Pods, Self::Autoscalers];
+    pub(super) const ALL: [Self; 5] =
+        [Self::Deployments, Self::StatefulSets, Self::Pods, Self::Autoscalers, Self::Services];
 
     pub(super) fn as_str(self) -> &'static str {
         match self {
@@ -57,6 +63,7 @@ impl Kind {
             Self::StatefulSets => "statefulsets",
             Self::Pods => "pods",
             Self::Autoscalers => "horizontalpodautoscalers",
+            Self::Services => "services",
         }
     }
 }
@@ -89,7 +96,26 @@ pub(super) fn of_namespace(client: &Client, namespace: &str) -> Changes {
         |object| AutoscalerFacts::of(object).map(|facts| Change::Autoscaler(Box::new(facts))),
         Change::AutoscalerGone,
     );
-    stream::select_all([deployments, stateful_sets, pods, autoscalers]).boxed()
+    let services = follow(
+        watch(Api::<Service>::namespaced(client.clone(), namespace), config()),
+        Kind::Services,
+        |object| ServiceFacts::of(object).map(|facts| Change::Service(Box::new(facts))),
+        Change::ServiceGone,
+    );
+    stream::select_all([deployments, stateful_sets, pods, autoscalers, services]).boxed()
+}
+
+/// Watches the Events of a namespace that explain failed starts. `Pulling` is the first sign that a pod's volumes and
+/// sandbox work, and supersedes warnings about them.
+pub(super) fn start_events(
+    client: &Client,
+    namespace: &str,
+) -> stream::BoxStream<'static, Result<StartEvent, WatchNotice>> {
+    let select = |fields: &str| {
+        let events = watch(Api::namespaced(client.clone(), namespace), config().fields(fields));
+        into_changes(events, |event| StartEvent::of(event).map(Ok), Err)
+    };
+    stream::select(select("type=Warning"), select("reason=Pulling")).boxed()
 }
 
 pub(super) fn config() -> watcher::Config {

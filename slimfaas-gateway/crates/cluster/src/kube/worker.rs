@@ -23,7 +23,7 @@ use super::peer_key;
 use super::pod::{PodOwner, Stage};
 use super::readiness::{self, ProbeResult, ProbeTarget};
 use super::store_record::StoreLease;
-use super::watches::{self, Change, Kind};
+use super::watches::{self, Change, Kind, WatchNotice};
 use super::{KubeCluster, Uid};
 
 /// Changes that are applied together, so that a first list costs a few views of the table instead of one for each
@@ -58,7 +58,7 @@ struct KubeWorker {
 }
 
 struct RunningProbe {
-    instance: i32,
+    target: ProbeTarget,
     task: AbortHandle,
 }
 
@@ -71,7 +71,7 @@ impl KubeCluster {
         };
         let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
         let mut changes = changes.ready_chunks(BATCH);
-        // Bounded by two for each pod.
+        // Each pod sends two results, and then at most one for each health check.
         let (probe_results, mut results) = mpsc::unbounded_channel();
         let kinds = |number| Kind::ALL.map(|kind| (number, kind));
         let mut worker = KubeWorker {
@@ -88,6 +88,7 @@ impl KubeCluster {
             end: end.clone(),
         };
         worker.tasks.spawn(Arc::clone(&self).watch_jobs(end.clone()));
+        worker.tasks.spawn(Arc::clone(&self).watch_start_events(end.clone()));
         if self.options.shares_key {
             let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
             let keys = self.peer_keys.clone();
@@ -110,6 +111,29 @@ impl KubeCluster {
         while worker.tasks.join_next().await.is_some() {}
     }
 
+    /// Keeps the Events in the index current until `end`. Functions are served even without permission to list them.
+    async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
+        let mut changes = stream::select_all(self.namespaces().map(|name| watches::start_events(&self.client, name)));
+        loop {
+            let change = tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                Some(change) = changes.next() => change,
+            };
+            match change {
+                Ok(event) => {
+                    self.index().events.put(event);
+                    self.jobs.pod_changed();
+                }
+                Err(WatchNotice::Gone(uid)) => self.index().events.remove(&uid),
+                Err(WatchNotice::Failed(error)) if !self.permissions.explain_watch(&error) => {
+                    tracing::warn!(kind = "events", error = %format_args!("{error:#}"), "a watch failed; will retry");
+                }
+                Err(WatchNotice::Failed(_) | WatchNotice::Listed) => {}
+            }
+        }
+    }
+
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
         let others = self.options.other_namespaces.iter().filter(|other| **other != self.options.namespace);
         [&self.options.namespace].into_iter().chain(others).map(String::as_str)
@@ -128,13 +152,14 @@ impl KubeWorker {
                     Affected::default()
                 }
                 Change::Failed(kind, error) => {
-                    if !self.cluster.permissions.explain_watch(&error) {
+                    let is_denied = self.cluster.permissions.explain_watch(&error);
+                    if !is_denied {
                         tracing::warn!(
                             kind = kind.as_str(), error = %format_args!("{error:#}"), "a watch failed; will retry"
                         );
                     }
-                    if kind == Kind::Autoscalers {
-                        // Functions are served even without permission to list autoscalers.
+                    if kind == Kind::Autoscalers || (kind == Kind::Services && is_denied) {
+                        // Functions are served even without permission to list autoscalers or Services.
                         self.awaited.remove(&(number, kind));
                     }
                     Affected::default()
@@ -163,8 +188,8 @@ impl KubeWorker {
         }
         if pods_changed || dependency || self.blocker.is_some() {
             self.publish_desired();
-            self.publish_identities();
         }
+        self.publish_identities();
         if let Some(blocker) = self.blocker.take() {
             tracing::info!(functions = self.cluster.table.view().iter().count(), "listed all workloads and pods");
             self.contend_for_lease();
@@ -177,13 +202,21 @@ impl KubeWorker {
         }
     }
 
-    fn index(&self, change: Change) -> Affected {
+    fn index(&mut self, change: Change) -> Affected {
         let mut index = self.cluster.index();
         match change {
             Change::Workload(workload) => index.put_workload(*workload),
             Change::WorkloadGone(uid) => index.remove_workload(&uid),
             Change::Pod(facts) => index.put_pod(*facts),
             Change::PodGone(uid) => index.remove_pod(&uid),
+            Change::Service(facts) => {
+                self.unpublished.extend(index.set_service(&Uid::clone(&facts.uid), Some(*facts)));
+                Affected::default()
+            }
+            Change::ServiceGone(uid) => {
+                self.unpublished.extend(index.set_service(&uid, None));
+                Affected::default()
+            }
             Change::Listed(_) | Change::Failed(..) | Change::Autoscaler(_) | Change::AutoscalerGone(_) => {
                 Affected::default()
             }
@@ -234,15 +267,16 @@ impl KubeWorker {
         let mut former = self.probing.remove(function).unwrap_or_default();
         let mut probing = BTreeMap::new();
         for pod in wanted {
-            let (uid, instance) = (Uid::clone(&pod.uid), pod.instance);
-            let same = former.remove(&uid).filter(|former| former.instance == instance);
+            let uid = Uid::clone(&pod.uid);
+            let is_running = former.get(&uid).is_some_and(|former| former.target == pod);
+            let same = if is_running { former.remove(&uid) } else { None };
             let entry = same.unwrap_or_else(|| {
                 let (probe_results, about) = (self.probe_results.clone(), Uid::clone(&uid));
                 let found = move |result| {
                     // An error means that the worker has ended.
                     let _sent = probe_results.send((Uid::clone(&about), result)).is_ok();
                 };
-                RunningProbe { instance, task: self.probes.spawn(readiness::probe_pod(pod, found)) }
+                RunningProbe { target: pod.clone(), task: self.probes.spawn(readiness::probe_pod(pod, found)) }
             });
             probing.insert(uid, entry);
         }

@@ -5,13 +5,20 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use slimfaas_config::annotations;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 
 use super::Uid;
+use super::failure::deployment_failure;
 use super::pod::PodOwner;
-use super::serving::{self, Serving};
+use super::port::PodPorts;
+use super::services::ServiceFacts;
+use super::serving;
+
+/// The field manager of the gateways' scale requests.
+pub(super) const FIELD_MANAGER: &str = "slimfaas";
 
 /// One Deployment or StatefulSet at one moment.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,8 +28,14 @@ pub(super) struct Workload {
     pub(super) kind: WorkloadKind,
     /// Creation time in Unix seconds. If two workloads share a name, the older one is the function.
     pub(super) created: i64,
+    /// `metadata.generation`, which each change of the spec increments.
+    pub(super) generation: Option<i64>,
     pub(super) replicas_requested: u32,
+    /// The field manager that owns `spec.replicas`, unless a gateway does.
+    pub(super) replicas_manager: Option<Arc<str>>,
     pub(super) replicas_ready: u32,
+    /// The explanation in the workload's status that applies if pods are missing.
+    pub(super) failure: Option<StartFailure>,
     /// Ordinal of a StatefulSet's first pod.
     first_ordinal: u32,
     /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a function.
@@ -32,7 +45,9 @@ pub(super) struct Workload {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FunctionParts {
     pub(super) annotations: BTreeMap<String, String>,
-    pub(super) serving: Option<Serving>,
+    /// Labels of the pod template, by which Services select the function.
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) ports: PodPorts,
     /// Image of the serving container.
     pub(super) image: Option<Arc<str>>,
 }
@@ -40,9 +55,11 @@ pub(super) struct FunctionParts {
 impl Workload {
     /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
     pub(super) fn of_deployment(object: Deployment) -> Option<Self> {
+        let failure = deployment_failure(&object);
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
-        Self::new(object.metadata, WorkloadKind::Deployment, spec.replicas, ready, &spec.template)
+        let workload = Self::new(object.metadata, WorkloadKind::Deployment, spec.replicas, ready, &spec.template)?;
+        Some(Self { failure, ..workload })
     }
 
     pub(super) fn of_stateful_set(object: StatefulSet) -> Option<Self> {
@@ -69,9 +86,12 @@ impl Workload {
             id,
             kind,
             created: metadata.creation_timestamp.map_or(0, |time| time.0.as_second()),
+            generation: metadata.generation,
+            replicas_manager: metadata.managed_fields.as_deref().and_then(replicas_manager),
             // The API server's default.
             replicas_requested: u32::try_from(replicas.unwrap_or(1)).unwrap_or(0),
             replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
+            failure: None,
             first_ordinal: 0,
             function: function_parts(template),
         })
@@ -81,6 +101,11 @@ impl Workload {
     pub(super) fn pod_names(&self) -> impl Iterator<Item = Arc<str>> {
         let ordinals = self.first_ordinal..self.first_ordinal.saturating_add(self.replicas_requested);
         ordinals.map(|ordinal| format!("{}-{ordinal}", self.id.name).into())
+    }
+
+    /// Returns whether the workload is a function whose pod template `service` selects.
+    pub(super) fn is_selected_by(&self, service: &ServiceFacts) -> bool {
+        self.function.as_ref().is_some_and(|function| service.selects(&self.id.namespace, &function.labels))
     }
 
     /// The owner that its pods refer to.
@@ -112,13 +137,23 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
     if !annotations::is_function(annotations) {
         return None;
     }
-    let containers = template.spec.as_ref().map_or(&[][..], |spec| &spec.containers);
-    let image = serving::container(containers).and_then(|container| container.image.as_deref());
+    let spec = template.spec.as_ref();
+    let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
     Some(FunctionParts {
         annotations: annotations.clone(),
-        serving: Serving::of(containers),
+        labels: template.metadata.as_ref()?.labels.clone().unwrap_or_default(),
+        ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
         image: image.map(Arc::from),
     })
+}
+
+fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
+    let owns = |entry: &&ManagedFieldsEntry| {
+        entry.fields_v1.as_ref().is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
+    };
+    let owners: Vec<&str> = entries.iter().filter(owns).filter_map(|entry| entry.manager.as_deref()).collect();
+    // Clients that apply the current value share the ownership without having changed it.
+    owners.first().filter(|_| !owners.contains(&FIELD_MANAGER)).map(|owner| Arc::from(*owner))
 }
 
 #[cfg(test)]
@@ -126,6 +161,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn names_the_other_client_that_owns_the_replicas() {
+        let entry = |manager: &str, part: &str| -> ManagedFieldsEntry {
+            serde_json::from_value(json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}})).unwrap()
+        };
+        let mut entries = vec![entry("kube-controller-manager", "f:status")];
+        assert_eq!(replicas_manager(&entries), None);
+        entries.push(entry("helm", "f:spec"));
+        assert_eq!(replicas_manager(&entries).as_deref(), Some("helm"));
+        entries.push(entry(FIELD_MANAGER, "f:spec"));
+        assert_eq!(replicas_manager(&entries), None);
+    }
 
     #[test]
     fn a_function_is_annotated_on_its_pod_template() {
@@ -145,7 +193,7 @@ mod tests {
         assert_eq!((workload.created, workload.replicas_requested, workload.replicas_ready), (9, 1, 3));
         let function = workload.function.expect("a function");
         assert_eq!(function.annotations.get("SlimFaas/ReplicasMin").map(String::as_str), Some("1"));
-        assert_eq!(function.serving.map(|serving| serving.ports), Some(vec![5000]));
+        assert_eq!(function.ports.declared(), [5000]);
 
         // Annotations of the workload itself are ignored, as in SlimFaas (.NET).
         object["metadata"]["annotations"] = json!({"SlimFaas/Function": "true"});

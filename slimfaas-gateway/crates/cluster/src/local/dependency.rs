@@ -68,10 +68,8 @@ async fn run_once(
     stopping: &watch::Receiver<bool>,
 ) -> DependencyEnd {
     let exhausted = || tracing::warn!(process = name, "no free port in processPorts; waiting");
-    let (_lease, port) = match entry.port {
-        ProcessPort::Absent => (None, None),
-        ProcessPort::Fixed(port) => (None, Some(port)),
-        ProcessPort::Auto => tokio::select! {
+    let (_lease, port) = match cluster.process_port(name) {
+        None if entry.port == ProcessPort::Auto => tokio::select! {
             biased;
             () = stopped(stopping) => return DependencyEnd::Stopped,
             lease = cluster.ports.wait(exhausted) => {
@@ -79,6 +77,7 @@ async fn run_once(
                 (Some(lease), Some(port))
             }
         },
+        port => (None, port),
     };
     let begin = clock::now();
     let fill = Placeholders { port, replica: 0 };

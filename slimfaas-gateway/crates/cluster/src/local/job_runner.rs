@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use slimfaas_model::backoff::Backoff;
 use slimfaas_model::caller::Caller;
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::{RunSpec, RunState};
 use slimfaas_runtime::clock;
@@ -20,6 +21,7 @@ use super::jobs::{LocalRun, RunHandle};
 use super::manifest::{JobEntry, Launch};
 use super::output::OutputTail;
 use super::process::SHUTDOWN_TIMEOUT;
+use super::replica::NOT_STARTED;
 use super::supervisor::LocalCluster;
 
 /// Size of the output tail that is kept per run, in bytes.
@@ -106,6 +108,7 @@ impl LocalCluster {
             runs.entry(name.id).or_insert_with(|| SeenRun {
                 job: name.job.clone(),
                 state: RunState::Pending,
+                failure: None,
                 queued_ms: run.queued_ms,
                 started_ms: run.started_ms,
                 ttl_ms: u64::from(spec.ttl_seconds) * 1000,
@@ -134,7 +137,7 @@ pub(super) async fn run(cluster: Arc<LocalCluster>, run: LocalRun) {
         return jobs.forget(id);
     }
     tracing::info!(job = %run.name.job, run = %id, state = state.as_str(), "job run ended");
-    jobs.set_state(id, state);
+    jobs.set_state(id, state, None);
     jobs.note_end(id);
 }
 
@@ -151,6 +154,8 @@ async fn run_attempts(cluster: &Arc<LocalCluster>, run: &LocalRun, entry: &JobEn
         if attempts > run.spec.backoff_limit || run.is_stopped() {
             return RunState::Failed(format!("{reason}, after {attempts} attempts"));
         }
+        let failure = StartFailure::new(FailureSeverity::Delayed, "BackOff", &reason);
+        cluster.local_jobs.set_state(run.name.id, RunState::Pending, Some(failure));
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
             () = run.stopped() => {}
@@ -179,7 +184,7 @@ async fn run_attempt(cluster: &Arc<LocalCluster>, run: &LocalRun, launch: &Launc
         )
         .map_err(|error| format!("cannot start {}: {error}", launch.command[0]))?;
     tracing::info!(%job, run = %run.name.id, pid = process.pid().as_raw_nonzero(), "job run attempt started");
-    cluster.local_jobs.set_state(run.name.id, RunState::Running);
+    cluster.local_jobs.set_state(run.name.id, RunState::Running, None);
     tokio::select! {
         biased; // a requested end is no failure
         () = run.stopped() => {
@@ -188,6 +193,9 @@ async fn run_attempt(cluster: &Arc<LocalCluster>, run: &LocalRun, launch: &Launc
         }
         status = process.ended() => match status {
             Ok(status) if status.success() => Ok(()),
+            Ok(status) if status.code() == Some(NOT_STARTED) => {
+                Err(format!("{status}: cannot start {}, or a command that it runs", launch.command[0]))
+            }
             Ok(status) => Err(format!("{status} after {:.1} s", begin.elapsed().as_secs_f64())),
             Err(error) => Err(error.to_string()),
         },

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, RunState};
@@ -70,10 +71,10 @@ impl LocalJobs {
         self.runs.send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
     }
 
-    pub(super) fn set_state(&self, id: RunId, state: RunState) {
+    pub(super) fn set_state(&self, id: RunId, state: RunState, failure: Option<StartFailure>) {
         self.change(|runs| {
             if let Some(run) = runs.get_mut(&id) {
-                run.state = state;
+                (run.state, run.failure) = (state, failure);
             }
         });
     }

@@ -23,7 +23,7 @@ use super::process::{ChildProcess, SHUTDOWN_TIMEOUT, ShutdownRequest, restart_ba
 use super::supervisor::{LocalCluster, Replica, Stop};
 
 /// The exit code of a command that cannot be started, as in shells.
-const NOT_STARTED: i32 = 127;
+pub(super) const NOT_STARTED: i32 = 127;
 
 /// Poll interval for the running requests of a draining replica.
 const DRAIN_PERIOD: Duration = Duration::from_millis(10);

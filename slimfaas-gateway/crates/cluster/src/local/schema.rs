@@ -39,6 +39,8 @@ pub(super) static ROOT: KeyShape = KeyShape::Keys(&[
             ("nodeHttpPortBase", KeyShape::Scalar),
             ("raftPortBase", KeyShape::Scalar),
             ("nodeLogLevel", KeyShape::Scalar),
+            // Logs are always available, and always need the admin token.
+            ("exposeLogs", KeyShape::Anything),
             ("allowedHosts", KeyShape::List),
             ("allowedOrigins", KeyShape::List),
         ]),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_runtime::clock;
@@ -13,15 +14,15 @@ use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
-use slimfaas_table::view::{Address, Endpoint};
+use slimfaas_table::view::{Address, BaseUrl, Endpoint};
 use slimfaas_table::{FunctionReport, Table};
 use tokio::sync::{mpsc, watch};
 
 use super::caller::LocalCallers;
 use super::jobs::LocalJobs;
-use super::manifest::{FunctionEntry, FunctionRuntime, Manifest};
+use super::manifest::{FunctionEntry, FunctionRuntime, Manifest, ProcessPort};
 use super::output::{Output, OutputSource, OutputTail};
-use super::ports::Ports;
+use super::ports::{PortLease, Ports};
 use super::process::Launcher;
 use super::state::StateDirectory;
 
@@ -48,6 +49,8 @@ pub struct LocalCluster {
     functions: BTreeMap<FunctionId, LocalFunction>,
     processes: BTreeMap<String, AtomicBool>,
     pub(super) ports: Arc<Ports>,
+    /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its origin.
+    reserved_ports: BTreeMap<String, PortLease>,
     pub(super) launcher: Launcher,
     output: Output,
     /// The length of the longest name, to align the output.
@@ -79,6 +82,8 @@ struct SupervisedFunction {
 struct ReplicaState {
     index: u32,
     pod: Pod,
+    /// The latest failure since the replica was last ready.
+    failure: Option<StartFailure>,
     /// Earlier endpoints that may still have running requests.
     former_endpoints: Vec<Arc<Endpoint>>,
     stop: watch::Sender<Stop>,
@@ -127,12 +132,16 @@ impl LocalCluster {
         let widths = manifest.functions.keys().map(|name| name.len() + "-0".len());
         let others = manifest.processes.keys().chain(manifest.jobs.keys());
         let name_width = widths.chain(others.map(String::len)).max().unwrap_or(0);
+        let ports = Ports::new(manifest.process_ports.clone());
+        let automatic = manifest.processes.iter().filter(|(_, entry)| entry.port == ProcessPort::Auto);
+        let reserved_ports = automatic.filter_map(|(name, _)| Some((name.clone(), ports.lease()?))).collect();
         let cluster = Arc::new(Self {
             namespace: namespace.into(),
             table,
             functions,
             processes: manifest.processes.keys().map(|name| (name.clone(), AtomicBool::new(false))).collect(),
-            ports: Ports::new(manifest.process_ports.clone()),
+            ports,
+            reserved_ports,
             launcher: Launcher { wrapper: options.wrapper, state: Arc::new(state), callers: Arc::default() },
             output: options.output,
             name_width,
@@ -149,6 +158,21 @@ impl LocalCluster {
             }
         }
         cluster
+    }
+
+    /// Returns the origins of the web pages that entries of `processes` can serve, such as a front end.
+    pub fn process_origins(&self) -> impl Iterator<Item = String> {
+        let ports = self.manifest.processes.keys().filter_map(|name| self.process_port(name));
+        ports.flat_map(|port| ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}")))
+    }
+
+    /// Returns the port of an entry of `processes`; `None` if it has none, or the pool was exhausted at startup.
+    pub(super) fn process_port(&self, name: &str) -> Option<u16> {
+        match self.manifest.processes.get(name)?.port {
+            ProcessPort::Absent => None,
+            ProcessPort::Fixed(port) => Some(port),
+            ProcessPort::Auto => self.reserved_ports.get(name).map(PortLease::port),
+        }
     }
 
     /// Identifies the cluster's processes as callers.
@@ -214,7 +238,7 @@ impl LocalCluster {
         let mut replica = state.add(id);
         let pod = &mut state.replicas[0].pod;
         pod.name = format!("{}-debug", id.name).into();
-        pod.address = Some(address.clone());
+        pod.url = Some(BaseUrl::http(address.clone()));
         replica.pod = Arc::clone(&pod.name);
         self.publish(id, function, &state);
         drop(state);
@@ -246,8 +270,9 @@ impl LocalCluster {
             return;
         }
         self.keep_endpoint(&replica.function, known);
+        known.failure = next_failure(known.failure.take(), &pod_state, message.as_deref().unwrap_or_default());
         known.pod.state = pod_state;
-        known.pod.address = address;
+        known.pod.url = address.map(BaseUrl::http);
         known.pod.message = message;
         self.publish(&replica.function, function, &state);
     }
@@ -361,6 +386,12 @@ impl Cluster for LocalCluster {
         }
     }
 
+    fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
+        let state = self.functions.get(workload)?.lock();
+        let starting = state.replicas.iter().filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
+        StartFailure::worst(starting.map(|replica| replica.failure.clone()))
+    }
+
     fn logs<'a>(
         &'a self,
         function: &'a FunctionId,
@@ -388,8 +419,8 @@ impl SupervisedFunction {
         let name: Arc<str> = format!("{}-{index}", id.name).into();
         let (stop, stopped) = watch::channel(Stop::No);
         let state = PodState::Pending(None);
-        let pod = Pod { name: Arc::clone(&name), address: None, base_path: None, state, message: None };
-        self.replicas.push(ReplicaState { index, pod, former_endpoints: Vec::new(), stop });
+        let pod = Pod { name: Arc::clone(&name), url: None, direct_url: None, state, message: None };
+        self.replicas.push(ReplicaState { index, pod, failure: None, former_endpoints: Vec::new(), stop });
         Replica { function: id.clone(), index, pod: name, stop: stopped }
     }
 
@@ -406,12 +437,27 @@ impl ReplicaState {
     }
 }
 
+/// Returns the failure of a replica that enters `state`. It is broken between attempts, from the second exit in a row.
+fn next_failure(last: Option<StartFailure>, state: &PodState, message: &str) -> Option<StartFailure> {
+    match state {
+        PodState::Failed(reason) if last.as_ref().is_some_and(|last| last.reason == *reason) => {
+            Some(StartFailure::new(FailureSeverity::Broken, reason, message))
+        }
+        PodState::Failed(reason) | PodState::Pending(Some(reason)) => {
+            Some(StartFailure::new(FailureSeverity::Delayed, reason, message))
+        }
+        PodState::Starting => last.map(|last| StartFailure { severity: FailureSeverity::Delayed, ..last }),
+        PodState::Pending(None) | PodState::Ready | PodState::Terminating => None,
+    }
+}
+
 /// Returns `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and `ReplicasAtStart`, as SlimFaas (.NET) does.
 fn replicas_max(spec: &FunctionSpec) -> u32 {
-    let floor = spec.replicas_min.max(spec.replicas_at_start);
+    let replicas_min = spec.minimums().map(|(idle, _)| idle).max().unwrap_or(0);
+    let floor = spec.minimums().map(|(_, active)| active).fold(replicas_min, u32::max);
     spec.scale
         .as_ref()
         .and_then(|scale| scale.replicas_max)
         .unwrap_or(floor)
-        .clamp(spec.replicas_min.min(REPLICAS_MAX), REPLICAS_MAX)
+        .clamp(replicas_min.min(REPLICAS_MAX), REPLICAS_MAX)
 }

@@ -100,7 +100,7 @@ pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         let used = match visibility {
             Visibility::Private => {
                 draft.spec.path_rules.push(PathRule { prefix: PathPrefix::new(covered), visibility });
-                format!("Private:/{}", covered.trim_matches('/'))
+                format!("Private:/{}", covered.trim_start_matches('/'))
             }
             Visibility::Public => "nothing, the entry is skipped".to_owned(),
         };
@@ -115,7 +115,7 @@ fn literal_prefix(path: &str) -> Option<&str> {
         return Some("");
     }
     let special = path.find(['*', '?', '#', ';'])?;
-    let end = path[..special].rfind('/').unwrap_or(0);
+    let end = path[..special].rfind('/').map_or(0, |slash| slash + 1);
     Some(&path[..end])
 }
 

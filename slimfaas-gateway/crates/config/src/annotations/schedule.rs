@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use chrono::NaiveTime;
 use chrono_tz::{TZ_VARIANTS, Tz};
-use slimfaas_model::schedule::{Schedule, ScheduledTimeout};
+use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::zone;
 
 use super::json::{JsonField, JsonObject};
-use super::{AnnotationText, NUMBER_MAX, SpecDraft, quoted};
+use super::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SpecDraft, quoted};
 use crate::suggest;
 
 /// The default time zone.
@@ -23,18 +23,18 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         return;
     };
     let zone = read_zone(&mut document, last.map_or(ZONE, |schedule| schedule.zone));
-    let mut schedule = Schedule { zone, wake_ups: Vec::new(), idle_timeouts: Vec::new() };
+    let mut schedule = Schedule { zone, wake_ups: Vec::new(), entries: Vec::new() };
     match document.object("Default", "the last good times, else none") {
         JsonField::Absent => {}
         JsonField::Bad => {
             if let Some(last) = last {
                 schedule.wake_ups.clone_from(&last.wake_ups);
-                schedule.idle_timeouts.clone_from(&last.idle_timeouts);
+                schedule.entries.clone_from(&last.entries);
             }
         }
         JsonField::Given(mut times) => {
             schedule.wake_ups = read_wake_ups(&mut times, last);
-            schedule.idle_timeouts = read_timeouts(&mut times, last);
+            schedule.entries = read_entries(&mut times, last);
             times.finish();
         }
     }
@@ -79,11 +79,11 @@ fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Nai
     sorted.into_iter().collect()
 }
 
-/// Parses the idle timeouts. If several entries have the same time, the last one applies.
-fn read_timeouts(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<ScheduledTimeout> {
+/// Parses `ScaleDownTimeout`. If several entries have the same time, the last one applies.
+fn read_entries(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<ScheduleEntry> {
     let entries = match times.list("ScaleDownTimeout", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
-        JsonField::Bad => return last.map(|schedule| schedule.idle_timeouts.clone()).unwrap_or_default(),
+        JsonField::Bad => return last.map(|schedule| schedule.entries.clone()).unwrap_or_default(),
         JsonField::Given(entries) => entries,
     };
     let mut sorted = BTreeMap::new();
@@ -103,20 +103,27 @@ fn read_timeouts(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Sch
                 None
             }
         };
-        let value = match entry.integer("Value", &(0..=NUMBER_MAX), "nothing, the entry is skipped") {
-            JsonField::Given(seconds) => Some(seconds),
-            JsonField::Bad => None,
-            JsonField::Absent => {
-                entry.report("it has no Value (seconds); the entry is skipped");
-                None
-            }
-        };
+        let overrides = read_overrides(&mut entry);
         entry.finish();
-        if let (Some(from), Some(seconds)) = (time, value) {
-            sorted.insert(from, Duration::from_secs(seconds.into()));
-        }
+        sorted.extend(time.zip(overrides));
     }
-    sorted.into_iter().map(|(from, timeout)| ScheduledTimeout { from, timeout }).collect()
+    sorted.into_iter().map(|(from, overrides)| ScheduleEntry { from, overrides }).collect()
+}
+
+/// Parses the settings of an entry, or returns `None` if one is invalid.
+fn read_overrides(entry: &mut JsonObject<'_>) -> Option<ScheduleOverrides> {
+    let mut is_valid = true;
+    let mut number = |name: &'static str, max: u32| {
+        let field = entry.integer(name, &(0..=max), "nothing, the entry is skipped");
+        is_valid &= !matches!(field, JsonField::Bad);
+        field.map(Some).unwrap_or(None)
+    };
+    let overrides = ScheduleOverrides {
+        idle_timeout: number("Value", NUMBER_MAX).map(|seconds| Duration::from_secs(seconds.into())),
+        replicas_min: number("MinIdleReplicas", REPLICAS_MAX).or(number("ReplicasMin", REPLICAS_MAX)),
+        replicas_at_start: number("MinActiveReplicas", REPLICAS_MAX).or(number("ReplicasAtStart", REPLICAS_MAX)),
+    };
+    is_valid.then_some(overrides)
 }
 
 const TIME_ALLOWED: &str = "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
@@ -137,18 +144,38 @@ mod tests {
     use crate::annotations::tests::{at, check};
 
     #[test]
+    fn newer_names_of_minimums_take_precedence() {
+        let both =
+            [("MinIdleReplicas", "1"), ("ReplicasMin", "5"), ("MinActiveReplicas", "2"), ("ReplicasAtStart", "6")];
+        check(&both, |spec| (spec.replicas_min, spec.replicas_at_start) = (1, 2), &[]);
+
+        let text = r#"{"Default":{"ScaleDownTimeout":[
+            {"Time":"7:00","MinIdleReplicas":1,"ReplicasMin":5,"ReplicasAtStart":2}, {"Time":"21:00"}]}}"#;
+        let overrides = ScheduleOverrides { idle_timeout: None, replicas_min: Some(1), replicas_at_start: Some(2) };
+        let entries = vec![
+            ScheduleEntry { from: at(7, 0), overrides },
+            ScheduleEntry { from: at(21, 0), overrides: ScheduleOverrides::default() },
+        ];
+        let schedule = Schedule { zone: ZONE, wake_ups: vec![], entries };
+        check(&[("Schedule", text)], |spec| spec.schedule = Some(schedule), &[]);
+    }
+
+    #[test]
     fn times_and_zone() {
         let reference = r#"{ "TimeZoneID": "Europe/Paris", "Default": { "WakeUp": ["07:00"],
             "ScaleDownTimeout": [ {"Time":"07:00","Value":20}, {"Time":"21:00","Value":10} ] } }"#;
-        let timeout = |from, value| ScheduledTimeout { from, timeout: Duration::from_secs(value) };
+        let timeout = |from, value| {
+            let idle_timeout = Some(Duration::from_secs(value));
+            ScheduleEntry { from, overrides: ScheduleOverrides { idle_timeout, ..ScheduleOverrides::default() } }
+        };
         let paris = Schedule {
             zone: Tz::Europe__Paris,
             wake_ups: vec![at(7, 0)],
-            idle_timeouts: vec![timeout(at(7, 0), 20), timeout(at(21, 0), 10)],
+            entries: vec![timeout(at(7, 0), 20), timeout(at(21, 0), 10)],
         };
         check(&[("Schedule", reference)], |spec| spec.schedule = Some(paris), &[]);
 
-        let empty = Schedule { zone: Tz::GB, wake_ups: vec![], idle_timeouts: vec![] };
+        let empty = Schedule { zone: Tz::GB, wake_ups: vec![], entries: vec![] };
         check(&[("Schedule", "{}")], |spec| spec.schedule = Some(empty.clone()), &[]);
 
         let sorted = Schedule { wake_ups: vec![at(6, 5), at(23, 59)], ..empty.clone() };
@@ -174,11 +201,13 @@ mod tests {
         check(
             &[(
                 "Schedule",
-                r#"{"Default":{"ScaleDownTimeout":[{"Time":"7:00"},{"Value":1},{"Time":"+7:0","Value":-1}]}}"#,
+                r#"{"Default":{"ScaleDownTimeout":[{"Time":"7:00","MinIdleReplicas":-1},
+                    {"Value":1},{"Time":"+7:0","Value":-1}]}}"#,
             )],
             |spec| spec.schedule = Some(empty),
             &[
-                "SlimFaas/Schedule: Default.ScaleDownTimeout[0]: it has no Value (seconds); the entry is skipped",
+                "SlimFaas/Schedule: Default.ScaleDownTimeout[0].MinIdleReplicas: found -1; \
+                 allowed: a whole number from 0 to 10000; used instead: nothing, the entry is skipped",
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[1]: it has no Time; the entry is skipped",
                 &format!("SlimFaas/Schedule: Default.ScaleDownTimeout[2]: Time: found \"+7:0\"; {allowed}"),
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[2].Value: found -1; \

@@ -132,6 +132,12 @@ fn numbers() {
     );
     check(&[("NumberParallelRequest", "1")], |spec| spec.concurrency.per_function = Some(1), &[]);
     check(
+        &[("LimitSynchronousCalls", "true")],
+        |_| {},
+        &["SlimFaas/LimitSynchronousCalls: has no effect; set SlimFaas/NumberParallelRequest or \
+           NumberParallelRequestPerPod too"],
+    );
+    check(
         &[("NumberParallelRequest", "0"), ("NumberParallelRequestPerPod", "")],
         |_| {},
         &[
@@ -284,12 +290,12 @@ fn a_colon_in_a_path_or_an_event_is_part_of_it() {
 fn unmatchable_path_rules_fail_closed() {
     let allowed = "allowed: a path, of which every continuation is covered, without * ? # or ;";
     for (entry, rules, used) in [
-        ("Private:/admin/*", vec![rule("/admin", Visibility::Private)], "Private:/admin"),
-        ("Private:/admin/**/x", vec![rule("/admin", Visibility::Private)], "Private:/admin"),
-        ("Private:/a/adm*", vec![rule("/a", Visibility::Private)], "Private:/a"),
+        ("Private:/admin/*", vec![rule("/admin/", Visibility::Private)], "Private:/admin/"),
+        ("Private:/admin/**/x", vec![rule("/admin/", Visibility::Private)], "Private:/admin/"),
+        ("Private:/a/adm*", vec![rule("/a/", Visibility::Private)], "Private:/a/"),
         ("Private:*", vec![rule("/", Visibility::Private)], "Private:/"),
         ("Private:", vec![rule("/", Visibility::Private)], "Private:/"),
-        ("Private:/a/b?c", vec![rule("/a", Visibility::Private)], "Private:/a"),
+        ("Private:/a/b?c", vec![rule("/a/", Visibility::Private)], "Private:/a/"),
         ("Public:/open/*", vec![], "nothing, the entry is skipped"),
         ("Public:", vec![], "nothing, the entry is skipped"),
     ] {
@@ -374,7 +380,7 @@ fn a_bad_value_keeps_the_last_good_one() {
     good.depends_on = vec![Dependency::Workload("a".into())];
     let scale = annotations(&[("SlimFaas/Scale", r#"{"ReplicaMax":4}"#)]);
     good.scale = parse(&scale).0.scale;
-    good.schedule = Some(Schedule { zone: Tz::Asia__Tokyo, wake_ups: vec![at(1, 2)], idle_timeouts: vec![] });
+    good.schedule = Some(Schedule { zone: Tz::Asia__Tokyo, wake_ups: vec![at(1, 2)], entries: vec![] });
     let bad = [
         ("ReplicasMin", "many"),
         ("NumberParallelRequestPerPod", "-"),

@@ -8,12 +8,15 @@ use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values;
 use crate::annotations::lists::entries;
-use crate::url_template::UrlTemplate;
+use crate::url_template::{POD_URL, UrlTemplate};
 use crate::{DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
 
+pub(super) const LISTEN_ADDRESS: &str = "SlimFaas__Listen__Address";
+pub(super) const LOG_FILTER: &str = "SlimFaas__Log__Filter";
 pub(super) const NAMESPACE: &str = "SlimFaas__Namespace";
 pub(super) const ORCHESTRATOR: &str = "SlimFaas__Orchestrator";
 pub(super) const PEER_NODES: &str = "SlimFaas__Peer__Nodes";
+pub(super) const PORTS: &str = "SlimFaas__Ports";
 
 /// Converts a number that the option's range keeps within `T`.
 fn narrow<T: TryFrom<u64>>(number: u64) -> T {
@@ -78,19 +81,39 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &["SlimFaas__BaseFunctionUrl", "BASE_FUNCTION_URL"],
-        default: "http://{pod_ip}:{pod_port}",
+        default: POD_URL,
         doc: "The address of functions, with `{function_name}`, `{namespace}`, `{service_name}`, `{pod_name}`, \
-              `{pod_ip}`, `{pod_port}` (the first declared port) or `{pod_port_N}` (counted from 0). A path is \
+              `{pod_ip}`, `{pod_port}` (see `SlimFaas/Port`) or `{pod_port_N}` (counted from 0). A path is \
               prepended to the request's path. By default each pod's own address, so that the gateway balances \
               requests and a terminating pod gets none.",
-        value: Text("`http://…`", |draft, text| {
+        value: Text("`http://…`, `https://…`", |draft, text| {
             // Also stored if it is invalid, so that nothing is checked against another one.
             text.clone_into(&mut draft.config.base_function_url);
             UrlTemplate::parse(text).map(drop).map_err(|error| error.to_string())
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Ports", "SLIMFAAS_PORTS"],
+        names: &["SlimFaas__BaseFunctionPodUrl", "BASE_FUNCTION_POD_URL"],
+        default: "",
+        doc: "The address of one replica, for events, metrics and API documents, with the same placeholders. When not \
+              set: `SlimFaas__BaseFunctionUrl`; if all pods share that, `{pod_ip}:{pod_port}` with its scheme \
+              ([function-urls.md](function-urls.md)).",
+        value: Text("`http://…`, `https://…`", |draft, text| {
+            draft.config.base_function_pod_url = Some(text.to_owned());
+            UrlTemplate::parse(text).map(drop).map_err(|error| error.to_string())
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__AllowUnsecureSsl", "SLIMFAAS_ALLOW_UNSECURE_SSL"],
+        default: "false",
+        doc: "Accept any certificate from `https://` functions and event targets, which lets an attacker on the \
+              network impersonate them. Prefer naming their CA in `SSL_CERT_FILE`.",
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.skips_tls_verification, values::boolean(text))
+        }),
+    },
+    EnvOption {
+        names: &[PORTS, "SLIMFAAS_PORTS"],
         default: "5000",
         doc: "Ports to listen on; all serve the same routes. `0` is any free port.",
         value: List("ports, separated by commas", |draft, text| {
@@ -98,7 +121,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Listen__Address"],
+        names: &[LISTEN_ADDRESS],
         default: "::",
         doc: "Address to listen on. `::` is all addresses, including IPv4; on machines without IPv6 use `0.0.0.0`.",
         value: Text("an IP address", |draft, text| set(&mut draft.config.listen.address, values::address(text))),
@@ -274,7 +297,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Bytes(8 * KIB..=MIB, |draft, n| draft.config.limits.header_bytes = narrow(n)),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__BodyBytes", "Kestrel__Limits__MaxRequestBodySize"],
+        names: &[
+            "SlimFaas__Limits__BodyBytes",
+            "Kestrel__Limits__MaxRequestBodySize",
+            // Spelled so in SlimFaas (.NET).
+            "SLIMFASS_MAX_REQUEST_BODY_SIZE",
+        ],
         default: "16GiB",
         doc: "Maximum size of a request body. Bodies are streamed and need no memory, so this only stops endless ones.",
         value: Bytes(0..=1024 * TIB, |draft, n| draft.config.limits.body_bytes = n),
@@ -336,6 +364,20 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Integer(0..=1_000_000, |draft, n| draft.config.limits.waiting_per_function = narrow(n)),
     },
     EnvOption {
+        names: &[
+            "SlimFaas__Limits__WakeTimeoutMilliseconds",
+            "TIME_MAXIMUM_WAIT_FOR_AT_LEAST_ONE_POD_STARTED_FOR_SYNC_FUNCTION",
+        ],
+        default: "",
+        doc: "The longest wait of a synchronous call for its function to start. When not set: the function's \
+              `HttpTimeout`.",
+        value: Text("0 to 86400000", |draft, text| {
+            let millis = values::integer(text, &(0..=DAY_MS)).ok_or("allowed: 0 to 86400000 milliseconds")?;
+            draft.config.limits.wake_timeout = Some(Duration::from_millis(millis));
+            Ok(())
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__Limits__SlotTimeoutSeconds"],
         default: "120",
         doc: "The longest wait for a free slot of a running function. The default of `HttpTimeout`, after which \
@@ -367,7 +409,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Store__Directory", "SlimData__Directory", "SLIMDATA_DIRECTORY"],
         default: "",
         doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
-              Kubernetes, a part of the state directory in local mode, else none, and then asynchronous calls get 503.",
+              Kubernetes, a part of the state directory in local mode, and for a fixed list \
+              `slimfaas-{hostname}-{port}` in the temporary directory. With `none`, a fixed list has no store, and \
+              asynchronous calls get 503.",
         value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
     },
     EnvOption {
@@ -522,7 +566,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Integer(100..=60_000, |draft, n| draft.config.dashboard.interval = Duration::from_millis(n)),
     },
     EnvOption {
-        names: &["SlimFaas__Log__Filter", "RUST_LOG"],
+        names: &[LOG_FILTER, "RUST_LOG"],
         default: "info,openraft=off",
         doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; `slimfaas` covers all of the \
               gateway. `openraft` logs each attempt \

@@ -52,10 +52,24 @@ fn default_limits() -> Limits {
         response_rate_grace: Duration::from_secs(30),
         h2_streams: 256,
         waiting_per_function: 10_000,
+        wake_timeout: None,
         slot_timeout: Duration::from_secs(120),
         connect_timeout: Duration::from_secs(2),
         idle_upstream: 128,
         idle_upstream_timeout: Duration::from_secs(4),
+    }
+}
+
+fn default_queue() -> QueueLimits {
+    QueueLimits {
+        function_requests: 1_000_000,
+        function_bytes: None,
+        total_requests: 4_000_000,
+        total_bytes: None,
+        dead_letters: 10_000,
+        dead_age: Duration::from_secs(7 * 24 * 3600),
+        body_bytes: 1 << 30,
+        disk_reserve: None,
     }
 }
 
@@ -73,22 +87,16 @@ fn the_defaults() {
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
         base_function_url: "http://{pod_ip}:{pod_port}".into(),
+        base_function_pod_url: None,
+        skips_tls_verification: false,
         awake_when_never_called: false,
         scrape_interval: Duration::from_secs(5),
         store_directory: Some("/var/lib/slimfaas".into()),
         store_volume_bytes: None,
         store_is_ephemeral: false,
+        store_is_temporary: false,
         store_version_max: None,
-        queue: QueueLimits {
-            function_requests: 1_000_000,
-            function_bytes: None,
-            total_requests: 4_000_000,
-            total_bytes: None,
-            dead_letters: 10_000,
-            dead_age: Duration::from_secs(7 * 24 * 3600),
-            body_bytes: 1 << 30,
-            disk_reserve: None,
-        },
+        queue: default_queue(),
         events: EventLimits {
             at_once: 1024,
             deliveries: 1024,
@@ -150,6 +158,7 @@ fn other_limits() -> Limits {
         response_rate_grace: second,
         h2_streams: 1,
         waiting_per_function: 1,
+        wake_timeout: None,
         slot_timeout: second,
         connect_timeout: second,
         idle_upstream: 1,
@@ -176,11 +185,14 @@ fn every_field_has_an_option() {
         // Nothing by default.
         allowed_hosts: vec![],
         base_function_url: "x".into(),
+        base_function_pod_url: None,
+        skips_tls_verification: true,
         awake_when_never_called: true,
         scrape_interval: second,
         store_directory: None,
         store_volume_bytes: None,
         store_is_ephemeral: true,
+        store_is_temporary: true,
         store_version_max: None,
         queue: QueueLimits {
             function_requests: 1,
@@ -285,6 +297,34 @@ fn kestrel_names_and_time_spans() {
 }
 
 #[test]
+fn legacy_limits_take_effect() {
+    let wait = ("TIME_MAXIMUM_WAIT_FOR_AT_LEAST_ONE_POD_STARTED_FOR_SYNC_FUNCTION", "10000");
+    check(&[wait], |config| config.limits.wake_timeout = Some(Duration::from_secs(10)), &[]);
+    check(&[("SLIMFASS_MAX_REQUEST_BODY_SIZE", "100")], |config| config.limits.body_bytes = 100, &[]);
+}
+
+#[test]
+fn translates_variables_of_the_dotnet_host() {
+    check(&[("ASPNETCORE_URLS", "http://+:81/;http://*")], |config| config.listen.ports = vec![81, 80], &[]);
+    check(&[("ASPNETCORE_HTTP_PORTS", "81;82")], |config| config.listen.ports = vec![81, 82], &[]);
+    check(
+        &[("ASPNETCORE_URLS", "https://+;http://localhost:81")],
+        |config| config.listen = Listen { address: [127, 0, 0, 1].into(), ports: vec![81] },
+        &["ASPNETCORE_URLS: \"https://+\" is ignored; allowed: http://host:port (terminate TLS at an ingress)"],
+    );
+    let both = [("ASPNETCORE_URLS", "http://+:81"), ("SLIMFAAS_PORTS", "5000")];
+    check(&both, |_| {}, &["ASPNETCORE_URLS: overridden by SlimFaas__Ports"]);
+    check(
+        &[("Logging:LogLevel:Default", "DEBUG"), ("Logging__LogLevel__SlimData", "Warning")],
+        |config| config.log.filter = "info,openraft=off,slimfaas=debug,slimfaas_store=warn".into(),
+        &[],
+    );
+    for name in ["Logging__LogLevel__Default", "Logging__LogLevel__DotNext", "ASPNETCORE_HTTPS_PORTS", "Kestrel:X"] {
+        assert_eq!(load(vars(&[(name, "x")])).expect("valid").warnings.len(), 1, "{name}");
+    }
+}
+
+#[test]
 fn an_empty_value_is_absent() {
     check(&[("SLIMFAAS_PORTS", ""), ("SlimFaas__Wrong", " "), ("SLIMFAAS_ORCHESTRATOR", "")], |_| {}, &[]);
 }
@@ -312,7 +352,7 @@ fn reports_every_problem_at_once() {
             ("SlimFaas__Limits__HeaderBytes", "4KiB"),
             ("SlimFaas__DrainTimeoutSeconds", "1h"),
             ("SlimFaas__Listen__Address", "localhost"),
-            ("BASE_FUNCTION_URL", "https://{pod_ip}"),
+            ("BASE_FUNCTION_URL", "ftp://{pod_ip}"),
             ("SlimFaas__Log__Filter", "a=b=c"),
             ("SlimFaas__Log__Format", "xml"),
             ("SlimFaas__TrafficThreads", "-1"),
@@ -322,7 +362,7 @@ fn reports_every_problem_at_once() {
             "NAMESPACE: found \"My Space\"; allowed: lower-case letters, digits and inner '-', at most 63 of them",
             "SLIMFAAS_ORCHESTRATOR: found \"Docker\"; Docker is not supported: list the containers in \
              MOCK_KUBERNETES_FUNCTIONS, or run functions as processes with `slimfaas local up`",
-            "BASE_FUNCTION_URL: found \"https://{pod_ip}\"; https to functions is not supported: use http",
+            "BASE_FUNCTION_URL: found \"ftp://{pod_ip}\"; it must start with http:// or https://",
             "SLIMFAAS_PORTS: found \"http\"; \
              allowed: ports from 0 (any free one) to 65535, separated by commas; \"http\" is not one",
             "SlimFaas__Listen__Address: found \"localhost\"; \
@@ -361,7 +401,9 @@ fn selects_the_orchestrator() {
     let becomes = |config: &mut Config, cluster| {
         config.cluster = cluster;
         config.drain_delay = Duration::ZERO;
-        config.store_directory = None;
+        let is_fixed = config.cluster != ClusterSource::Local;
+        config.store_directory = is_fixed.then(|| std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
+        (config.store_is_temporary, config.store_is_ephemeral) = (is_fixed, is_fixed);
     };
     let fixed = || ClusterSource::Fixed(LIST.to_owned());
     check(&[("SLIMFAAS_ORCHESTRATOR", "kubernetes")], |_| {}, &[]);
@@ -419,7 +461,7 @@ fn the_fixed_list_is_checked_with_the_rest() {
     // A bad template is one problem, not one for each function.
     check_invalid(
         &[("MOCK_KUBERNETES_FUNCTIONS", r#"{"Functions":[{"Name":"a"}]}"#), ("BASE_FUNCTION_URL", "x")],
-        &["BASE_FUNCTION_URL: found \"x\"; it must start with http://"],
+        &["BASE_FUNCTION_URL: found \"x\"; it must start with http:// or https://"],
     );
 }
 
@@ -473,13 +515,13 @@ fn warns_about_options_without_effect() {
             ("SLIMDATA_CONFIGURATION", "{}"),
             ("SLIM_WORKER_DELAY_MILLISECONDS", "50"),
             ("slimdata__batchmode", "1"),
-            ("SlimFaas__AllowUnsecureSsl", "false"),
+            ("SlimFaas__WebSocketPort", "5003"),
         ],
         |_| {},
         &[
             "SLIMDATA_CONFIGURATION: this option has no effect: the store has no such setting",
             "SLIM_WORKER_DELAY_MILLISECONDS: this option has no effect: changes are watched instead of polled",
-            "SlimFaas__AllowUnsecureSsl: this option has no effect: functions are called without TLS",
+            "SlimFaas__WebSocketPort: this option has no effect: there are no WebSocket functions",
             "slimdata__batchmode: this option has no effect: the store has no such setting",
         ],
     );

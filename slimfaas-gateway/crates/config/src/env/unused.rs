@@ -14,9 +14,10 @@ impl UnusedOptions {
 
 pub(super) const UNUSED: &[UnusedOptions] = &[
     UnusedOptions {
-        why: "events use the addresses of calls: see SlimFaas__BaseFunctionUrl",
-        names: "SlimFaas__BaseFunctionPodUrl BASE_FUNCTION_POD_URL",
+        why: "appsettings files are not read: set their options as variables",
+        names: "ASPNETCORE_ENVIRONMENT DOTNET_ENVIRONMENT",
     },
+    UnusedOptions { why: "calls are not filtered by host name: use an ingress", names: "AllowedHosts" },
     UnusedOptions {
         why: "the store has no such setting",
         names: "SlimFaas__BaseSlimDataUrl BASE_SLIMDATA_URL RaftClientHandler__ConnectTimeoutMilliseconds \
@@ -31,10 +32,6 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimData__Files__MaxPendingTransfers SlimData__Files__QueueWaitTimeoutSeconds \
             SlimData__Files__DropPageCache SlimData__Membership__ChangeTimeoutSeconds \
             SlimData__Membership__AnnouncementTimeoutSeconds SlimData__Membership__RemovalMissingCycles",
-    },
-    UnusedOptions {
-        why: "functions are called without TLS",
-        names: "SlimFaas__AllowUnsecureSsl SLIMFAAS_ALLOW_UNSECURE_SSL",
     },
     UnusedOptions { why: "there are no WebSocket functions", names: "SlimFaas__WebSocketPort" },
     UnusedOptions {
@@ -66,7 +63,26 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimFaas__Process__SupervisorUrl SlimFaas__Process__Token",
     },
     UnusedOptions { why: "outside of a pod, KUBECONFIG is used automatically", names: "UseKubeConfig" },
-    UnusedOptions { why: "there is no data API", names: "Data__DefaultVisibility" },
+    UnusedOptions {
+        why: "there are no data sets, files or streams",
+        names: "Data__DefaultVisibility SlimFaas__ExposeDataMetadata SlimFaas__Streams__DefaultVisibility \
+            SlimFaas__Streams__EnableFront SlimData__Files__DurableWrites SlimData__Files__RequiredDurableCopies \
+            SlimData__Files__AdmissionTimeoutSeconds SlimData__Files__ReconcileIntervalSeconds \
+            SlimData__Files__ReconcileBatchSize SlimData__Files__ReconcileMaxBytes",
+    },
+    UnusedOptions {
+        why: "logs and dead letters are never public: use the admin token",
+        names: "SlimFaas__ExposeLogs SlimFaas__DeadLetterQueue__DefaultVisibility \
+            SlimFaas__DeadLetterQueue__EnableFront",
+    },
+    UnusedOptions {
+        why: "the Kubernetes client has no such setting",
+        names: "SlimFaas__KubernetesSkipTlsVerify SlimFaas__KubernetesWatch__Enabled \
+            SlimFaas__KubernetesWatch__FunctionsResyncSeconds SlimFaas__KubernetesWatch__JobsResyncSeconds \
+            SlimFaas__KubernetesWatch__JobsConfigurationResyncSeconds SlimFaas__KubernetesWatch__DebounceMilliseconds \
+            SlimFaas__KubernetesWatch__WatchTimeoutSeconds SlimFaas__KubernetesWatch__ReconnectMaxDelayMilliseconds \
+            SlimFaas__KubernetesWatch__ReconnectInitialDelayMilliseconds",
+    },
     UnusedOptions {
         why: "telemetry is exported over OTLP only, without compression",
         names: "OpenTelemetry__EnableConsoleExporter OTEL_EXPORTER_OTLP_COMPRESSION \

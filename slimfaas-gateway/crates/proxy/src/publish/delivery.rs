@@ -28,7 +28,7 @@ use crate::request_body::RequestBody;
 use crate::slot::{self, Slot};
 use crate::trace;
 use crate::upstream::{ForwardFailure, Outbound};
-use crate::{Core, exchange, visibility, wake};
+use crate::{Core, SERVICE_PAUSE, exchange, visibility, wake};
 
 /// An event, shared by all its deliveries.
 pub(super) struct PublishedEvent {
@@ -64,12 +64,12 @@ impl PublishedEvent {
 
 /// All ready replicas, each address once: a URL template may have one address for all of them.
 pub(super) fn targets(function: Arc<Function>) -> Vec<DeliveryTarget> {
-    if function.endpoints.is_empty() {
+    if !function.is_serving {
         return vec![DeliveryTarget::Asleep(function)];
     }
     let mut endpoints: Vec<&Arc<Endpoint>> = Vec::with_capacity(function.endpoints.len());
     let mut seen = std::collections::HashSet::with_capacity(function.endpoints.len());
-    endpoints.extend(function.endpoints.iter().filter(|e| seen.insert((&e.address, &e.base_path))));
+    endpoints.extend(function.endpoints.iter().filter(|e| seen.insert(&e.direct().url)));
     endpoints.into_iter().map(|endpoint| DeliveryTarget::Replica(Arc::clone(&function), Arc::clone(endpoint))).collect()
 }
 
@@ -137,7 +137,9 @@ async fn deliver(
             Some(attempts(core, event, Some(&function), &endpoint, report).await)
         }
         DeliveryTarget::External(endpoint) => Some(attempts(core, event, None, &endpoint, report).await),
-        DeliveryTarget::Asleep(function) if !function.spec.wake_on_event => Some(DeliveryOutcome::Asleep),
+        DeliveryTarget::Asleep(function) if function.endpoints.is_empty() && !function.spec.wake_on_event => {
+            Some(DeliveryOutcome::Asleep)
+        }
         DeliveryTarget::Asleep(function) => match awake(core, function).await {
             Ok(function) => {
                 for target in targets(function) {
@@ -150,13 +152,14 @@ async fn deliver(
     }
 }
 
-/// Waits until the function has a replica.
+/// Waits until the function is serving.
 async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, DeliveryOutcome> {
     let gateway = &core.gateway;
     // Fewer than concurrent events, so that a function that does not start cannot use up their limit.
     let waiting_max = gateway.limits.waiting_per_function.min(deliveries::WAITING_MAX);
     let timeout = function.spec.publish_calls.http_timeout;
-    let ready = wake::ready(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await;
+    // No caller retries an event, so it waits even for a broken function.
+    let ready = wake::ready::<false>(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await;
     let ready = ready.map_err(|rejection| match rejection {
         Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,
@@ -203,6 +206,13 @@ async fn attempts(
                     ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
                     ResponseClass::TransientFailure => (DeliveryOutcome::Refused, retry_after),
                 }
+            }
+            // Waiting for the pod's DNS name is not an attempt.
+            EventAttempt::Failed(DeliveryOutcome::Unreachable) if endpoint.direct().is_lagging() => {
+                report.attempts -= 1;
+                let Ok(_waiting) = endpoint.deliveries.begin_wait() else { return DeliveryOutcome::Overloaded };
+                tokio::time::sleep(SERVICE_PAUSE).await;
+                continue;
             }
             EventAttempt::Failed(outcome) => {
                 (report.status, report.error) = (None, None);
@@ -253,6 +263,7 @@ async fn attempt(
         attempt: number,
         function: function.map(|function| function.id.clone()),
     };
+    let endpoint = endpoint.direct();
     let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
     let id = function.map(|function| &function.id);
     let may_call = |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));

@@ -2,28 +2,24 @@
 //! channel and no second task.
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method};
 use hyper::body::{Body as _, Frame, SizeHint};
 use slimfaas_model::delivery;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::net::{self, TcpStream};
+use slimfaas_runtime::clock;
+use slimfaas_runtime::net::upstream::UpstreamStream;
 use slimfaas_table::view::Endpoint;
+use tokio::io::AsyncWrite as _;
 
 use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
-use super::pool::{H1, Pool, PoolLimits, PooledConnection};
+use super::pool::{H1, Pool, PooledConnection};
 use crate::io::poll_write_all;
 use crate::request_body::{BodyFault, RequestBody};
-
-/// Time for which other endpoints are preferred after a refused connection.
-const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
 /// Data up to this size is copied for a client that may read slowly, which frees the rest of its buffer.
 const COPIED_BYTES_MAX: usize = 4 * 1024;
@@ -57,16 +53,6 @@ pub(crate) enum H1Failure {
     Body(BodyFault),
 }
 
-/// Opens a connection. After a failure other endpoints are preferred for a while.
-pub(super) async fn connect(endpoint: &Endpoint, limits: &PoolLimits) -> io::Result<TcpStream> {
-    let connected = net::connect(&endpoint.address, limits.connect_timeout).await;
-    if let Err(error) = &connected {
-        tracing::debug!(pod = %endpoint.pod, address = %endpoint.address, %error, "failed to connect");
-        endpoint.avoid_until(Tick::of(clock::now()) + AVOIDED_AFTER_REFUSAL);
-    }
-    connected
-}
-
 /// Sends the request over a pooled connection or a new one, and waits for the head of the response.
 pub(crate) async fn send<R: H1Request>(
     pool: &Rc<Pool>,
@@ -77,15 +63,18 @@ pub(crate) async fn send<R: H1Request>(
     let mut is_repeated = false;
     loop {
         let (mut connection, is_new) = match pool.take(endpoint.id) {
-            Some(kept) if !kept.is_usable() => continue,
             Some(kept) => (kept, false),
-            None => match connect(endpoint, &pool.limits).await {
-                Ok(stream) => (Box::new(H1::new(stream)), true),
+            // Boxed to keep the future of calls on pooled connections small.
+            None => match Box::pin(pool.connect(endpoint)).await {
+                Ok(stream) => (Box::new(H1::new(stream, endpoint)), true),
                 // The request may have crashed this replica, so others do not get it.
                 Err(_) if is_repeated => return Err(H1Failure::NoResponse),
                 Err(_) => return Err(H1Failure::Unsent),
             },
         };
+        if !is_new && !connection.is_usable() {
+            continue;
+        }
         let may_repeat = !is_new && !is_repeated && request.is_repeatable();
         let mut upload = request.upload(endpoint);
         match connection.exchange(pool, request, &mut upload).await {
@@ -139,7 +128,7 @@ impl H1 {
                 Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => {}
             }
             loop {
-                match ready!(pool.buffers.poll_read(&mut self.stream, &mut self.input, usize::MAX, cx)) {
+                match ready!(self.poll_read(pool, usize::MAX, cx)) {
                     Ok(1..) => {}
                     Ok(0) | Err(_) if self.input.is_empty() => return Poll::Ready(Err(ExchangeFailure::Closed)),
                     Ok(0) | Err(_) => return Poll::Ready(Err(ExchangeFailure::Malformed)),
@@ -180,6 +169,8 @@ pub(crate) struct H1Upload {
     is_last: bool,
     /// Something was sent.
     is_begun: bool,
+    /// TLS still buffers a part of what was written.
+    is_flushing: bool,
 }
 
 struct UploadBody {
@@ -199,7 +190,7 @@ enum UploadFault {
 impl H1Upload {
     /// A request whose body is in memory.
     pub(crate) fn whole(head: BytesMut, body: Bytes) -> Self {
-        Self { start: head, data: body, end: b"", body: None, is_last: true, is_begun: false }
+        Self { start: head, data: body, end: b"", body: None, is_last: true, is_begun: false, is_flushing: false }
     }
 
     /// Creates a request with a streamed body of `length` bytes; `None` selects chunked encoding.
@@ -225,11 +216,11 @@ impl H1Upload {
     }
 
     fn has_pending(&self) -> bool {
-        !(self.start.is_empty() && self.data.is_empty() && self.end.is_empty())
+        self.is_flushing || !(self.start.is_empty() && self.data.is_empty() && self.end.is_empty())
     }
 
     /// Sends as much as the connection takes. Ready once all was sent.
-    fn poll_send(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<Result<(), UploadFault>> {
+    fn poll_send(&mut self, stream: &mut UpstreamStream, cx: &mut Context<'_>) -> Poll<Result<(), UploadFault>> {
         loop {
             // The first data goes with the head, so that small requests are one packet.
             if let Some(body) = self.body.as_mut().filter(|_| !self.is_last)
@@ -240,7 +231,7 @@ impl H1Upload {
                     Poll::Ready(Some(Ok(frame))) => self.add(frame)?,
                     Poll::Ready(Some(Err(fault))) => return Poll::Ready(Err(UploadFault::Body(fault))),
                     Poll::Ready(None) => self.finish(HeaderMap::new())?,
-                    Poll::Pending if self.start.is_empty() => return Poll::Pending,
+                    Poll::Pending if self.start.is_empty() && !self.is_flushing => return Poll::Pending,
                     Poll::Pending => {}
                 }
             }
@@ -250,6 +241,11 @@ impl H1Upload {
             self.is_begun |= pending.remaining() < length;
             if ready!(written).is_err() {
                 return Poll::Ready(Err(UploadFault::Connection));
+            }
+            if let UpstreamStream::Tls(tls) = stream {
+                let flushed = Pin::new(tls).poll_flush(cx);
+                self.is_flushing = !matches!(flushed, Poll::Ready(Ok(())));
+                ready!(flushed).map_err(|_closed| UploadFault::Connection)?;
             }
             if self.is_last {
                 return Poll::Ready(Ok(()));
@@ -329,14 +325,11 @@ impl H1Body {
         let PooledConnection { connection, pool, .. } = &mut self.connection;
         loop {
             match self.framing.next(&mut connection.input)? {
-                BodyPart::Data(0) => {
-                    match ready!(pool.buffers.poll_read(&mut connection.stream, &mut connection.input, usize::MAX, cx))
-                    {
-                        Ok(1..) => {}
-                        Ok(0) if self.framing == BodyFraming::UntilClose => self.framing = BodyFraming::Length(0),
-                        Ok(0) | Err(_) => return Poll::Ready(Err(ResponseFault::Closed)),
-                    }
-                }
+                BodyPart::Data(0) => match ready!(connection.poll_read(pool, usize::MAX, cx)) {
+                    Ok(1..) => {}
+                    Ok(0) if self.framing == BodyFraming::UntilClose => self.framing = BodyFraming::Length(0),
+                    Ok(0) | Err(_) => return Poll::Ready(Err(ResponseFault::Closed)),
+                },
                 part => return Poll::Ready(Ok(part)),
             }
         }
@@ -375,7 +368,7 @@ impl H1Body {
                 return Poll::Ready(Ok(()));
             }
             let PooledConnection { connection, pool, .. } = &mut self.connection;
-            pool.buffers.poll_read(&mut connection.stream, &mut connection.input, 1, cx).map(|_declined| Ok(()))
+            connection.poll_read(pool, 1, cx).map(|_declined| Ok(()))
         })
         .await
     }

@@ -1,4 +1,4 @@
-//! HTTP/2 with prior knowledge (gRPC): one connection per core and endpoint, shared by its requests.
+//! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by its requests.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use slimfaas_table::view::Endpoint;
 
 use super::pool::Pool;
 use super::response::FunctionBody;
-use super::{ForwardFailure, Outbound, body_failure, failure_of, h1};
+use super::{ForwardFailure, Outbound, body_failure, failure_of};
 use crate::request_body::RequestBody;
 
 /// Runs hyper's tasks on this core.
@@ -30,12 +30,12 @@ where
 }
 
 async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
-    let stream = h1::connect(endpoint, &pool.limits).await.ok()?;
+    let stream = Box::pin(pool.connect(endpoint)).await.ok()?;
     let mut builder = http2::Builder::new(LocalExecutor);
     builder.timer(TokioTimer::new()).adaptive_window(true);
     let (sender, driver) = builder.handshake(TokioIo::new(stream)).await.ok()?;
     hyper::rt::Executor::execute(&LocalExecutor, driver);
-    pool.put_shared(endpoint.id, sender.clone());
+    pool.put_shared(endpoint, sender.clone());
     Some(sender)
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn send(
 
 fn absolute(uri: &Uri, endpoint: &Endpoint) -> Uri {
     let mut parts = Parts::default();
-    parts.scheme = Some(Scheme::HTTP);
+    parts.scheme = Some(if endpoint.url.is_https { Scheme::HTTPS } else { Scheme::HTTP });
     parts.authority = endpoint.authority.to_str().ok().and_then(|authority| authority.parse().ok());
     parts.path_and_query = uri.path_and_query().cloned();
     Uri::from_parts(parts).expect("scheme, authority and path make a target")

@@ -1,15 +1,19 @@
-//! This core's idle connections, by endpoint.
+//! Opens this core's connections, and keeps the idle ones by endpoint.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::client::conn::http2::SendRequest;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::net::TcpStream;
+use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
+use slimfaas_table::reachability::Reachability;
+use slimfaas_table::view::Endpoint;
 
 use crate::io::ReadBuffers;
 use crate::request_body::RequestBody;
@@ -29,10 +33,18 @@ pub(crate) struct PoolLimits {
 /// Number of sweeps for idle connections per idle timeout.
 const SWEEPS: u32 = 8;
 
+/// Time for which other endpoints are preferred after a refused connection.
+const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+
+/// Time for which a connection to a Service is reused. It is pinned to an unknown pod, which must stop getting requests
+/// when it terminates: within the 5 seconds of a typical `preStop` hook.
+const SERVICE_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
+
 /// The connections of one core.
 pub(crate) struct Pool {
     pub(super) limits: PoolLimits,
-    pub(super) buffers: Rc<ReadBuffers>,
+    buffers: Rc<ReadBuffers>,
+    connector: Arc<UpstreamConnector>,
     h1: RefCell<BTreeMap<u64, Vec<IdleConnection>>>,
     /// Connections in `h1`.
     idle: Cell<usize>,
@@ -42,23 +54,38 @@ pub(crate) struct Pool {
 
 /// An HTTP/1.1 connection to a function.
 pub(crate) struct H1 {
-    pub(super) stream: TcpStream,
+    pub(super) stream: UpstreamStream,
     /// Bytes that were received and not consumed yet.
     pub(super) input: BytesMut,
+    expires: Option<Instant>,
+}
+
+/// Returns the time from which a connection that is opened now gets no more requests.
+fn expiry(endpoint: &Endpoint) -> Option<Instant> {
+    endpoint.url.is_service.then(|| clock::now() + SERVICE_CONNECTION_LIFETIME)
 }
 
 impl H1 {
-    pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, input: BytesMut::new() }
+    pub(super) fn new(stream: UpstreamStream, endpoint: &Endpoint) -> Self {
+        Self { stream, input: BytesMut::new(), expires: expiry(endpoint) }
     }
 
-    /// Returns whether the connection is still open and has no unexpected data. An idle socket needs no system call.
-    pub(super) fn is_usable(&self) -> bool {
-        matches!(self.stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+    /// Returns whether the connection can take another request.
+    pub(super) fn is_usable(&mut self) -> bool {
+        self.expires.is_none_or(|expires| clock::now() < expires) && self.stream.is_idle()
+    }
+
+    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of stream.
+    #[inline]
+    pub(super) fn poll_read(&mut self, pool: &Pool, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        match &mut self.stream {
+            UpstreamStream::Plain(stream) => pool.buffers.poll_read(stream, &mut self.input, limit, cx),
+            tls => pool.buffers.poll_fill(tls, &mut self.input, limit, cx),
+        }
     }
 
     /// Returns the stream and the bytes already received.
-    pub(super) fn into_parts(self) -> (TcpStream, Bytes) {
+    pub(super) fn into_parts(self) -> (UpstreamStream, Bytes) {
         (self.stream, self.input.freeze())
     }
 }
@@ -72,6 +99,7 @@ struct IdleConnection {
 struct SharedConnection {
     sender: SendRequest<RequestBody>,
     used: Instant,
+    expires: Option<Instant>,
 }
 
 /// A connection in use, with the pool that it returns to.
@@ -94,15 +122,26 @@ impl PooledConnection {
 }
 
 impl Pool {
-    pub(crate) fn new(limits: PoolLimits, buffers: Rc<ReadBuffers>) -> Rc<Self> {
+    pub(crate) fn new(limits: PoolLimits, buffers: Rc<ReadBuffers>, connector: Arc<UpstreamConnector>) -> Rc<Self> {
         Rc::new(Self {
             limits,
             buffers,
+            connector,
             h1: RefCell::default(),
             idle: Cell::new(0),
             h2: RefCell::default(),
             sweeping: Cell::new(false),
         })
+    }
+
+    /// Opens a connection. After a failure other endpoints are preferred for a while.
+    pub(super) async fn connect(&self, endpoint: &Endpoint) -> Result<UpstreamStream, UpstreamConnectError> {
+        let connected = self.connector.connect(&endpoint.url, endpoint.protocol, self.limits.connect_timeout).await;
+        match &connected {
+            Ok(_) => *endpoint.reachability.lock() = Reachability::Reachable,
+            Err(error) => record_failure(endpoint, error),
+        }
+        connected
     }
 
     /// The most recently used connection: the least likely one to have been closed.
@@ -128,11 +167,12 @@ impl Pool {
         let mut shared = self.h2.borrow_mut();
         let connection = shared.get_mut(&endpoint).filter(|shared| !shared.sender.is_closed())?;
         connection.used = clock::now();
-        Some(connection.sender.clone())
+        connection.expires.is_none_or(|expires| connection.used < expires).then(|| connection.sender.clone())
     }
 
-    pub(super) fn put_shared(self: &Rc<Self>, endpoint: u64, sender: SendRequest<RequestBody>) {
-        self.h2.borrow_mut().insert(endpoint, SharedConnection { sender, used: clock::now() });
+    pub(super) fn put_shared(self: &Rc<Self>, endpoint: &Endpoint, sender: SendRequest<RequestBody>) {
+        let connection = SharedConnection { sender, used: clock::now(), expires: expiry(endpoint) };
+        self.h2.borrow_mut().insert(endpoint.id, connection);
         self.start_sweeping();
     }
 
@@ -177,5 +217,28 @@ impl Pool {
             !shared.sender.is_closed() && now.duration_since(shared.used) < self.limits.idle_timeout
         });
         !idle.is_empty() || !shared.is_empty()
+    }
+}
+
+/// Records a failed connection attempt, and warns once if the endpoint's URL turns out to be misconfigured.
+fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
+    let Endpoint { pod, url, .. } = endpoint;
+    tracing::debug!(%pod, address = %url.address, %error, "failed to connect");
+    let now = Tick::of(clock::now());
+    endpoint.avoid_until(now + AVOIDED_AFTER_REFUSAL);
+    let mut state = endpoint.reachability.lock();
+    let (next, remedy) = match error {
+        UpstreamConnectError::Tls(_) => {
+            (Reachability::Misconfigured, "check that the port serves TLS for this host, and the CA in SSL_CERT_FILE")
+        }
+        UpstreamConnectError::Tcp(_) if url.is_service => {
+            (state.after_service_failure(now), "check that the Service exists, has this port and selects the pod")
+        }
+        UpstreamConnectError::Tcp(_) => return,
+    };
+    let former = std::mem::replace(&mut *state, next);
+    drop(state);
+    if next == Reachability::Misconfigured && former != next {
+        tracing::warn!(%pod, url = url.origin(), %error, "failed to connect; {remedy}");
     }
 }

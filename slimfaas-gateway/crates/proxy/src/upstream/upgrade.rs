@@ -9,7 +9,7 @@ use http::header::{self, HeaderValue};
 use http::{Response, Version, request};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use slimfaas_runtime::net::TcpStream;
+use slimfaas_runtime::net::upstream::UpstreamStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::h1::H1Body;
@@ -27,7 +27,7 @@ struct RequestedUpgrade(HeaderValue);
 /// Both ends of an upgraded connection.
 pub(crate) struct Tunnel {
     pub(crate) client: OnUpgrade,
-    pub(crate) function: TcpStream,
+    pub(crate) function: UpstreamStream,
     /// Bytes that the function sent right after its response head.
     pub(crate) ahead: Bytes,
     pub(crate) protocol: HeaderValue,
@@ -84,9 +84,9 @@ impl Tunnel {
 }
 
 /// Copies both ways until both sides have closed, or [`LINGER`] after one has.
-pub(crate) async fn relay(client: Upgraded, function: TcpStream, ahead: &[u8]) -> io::Result<()> {
+pub(crate) async fn relay(client: Upgraded, function: UpstreamStream, ahead: &[u8]) -> io::Result<()> {
     let (from_client, to_client) = split(TokioIo::new(client));
-    let (from_function, to_function) = function.into_split();
+    let (from_function, to_function) = split(function);
     let up = one_way(from_client, to_function);
     let down = one_way(ahead.chain(from_function), to_client);
     tokio::pin!(up, down);

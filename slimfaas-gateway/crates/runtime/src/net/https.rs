@@ -9,9 +9,11 @@ use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{Builder, Client};
 use hyper_util::rt::TokioExecutor;
-use rustls::pki_types::CertificateDer;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 /// A pooling HTTP client for `http` and `https` URLs, with request bodies of type `B`.
 pub type HttpsClient<B> = Client<HttpsConnector<HttpConnector>, B>;
@@ -25,6 +27,8 @@ pub enum TrustRoots<'a> {
     File(&'a Path),
     /// Trusts no CA, for clients that only use cleartext HTTP.
     None,
+    /// Accepts every certificate, so the server is not authenticated.
+    Any,
 }
 
 /// A failure to load root certificates.
@@ -50,21 +54,24 @@ where
 {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
-    let mut tls = tls(roots)?;
-    tls.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+    let tls = tls(roots, is_http2)?;
     Ok(Builder::new(TokioExecutor::new()).http2_only(is_http2).build((connector, tls).into()))
 }
 
-fn tls(roots: TrustRoots<'_>) -> Result<ClientConfig, TrustRootsError> {
+pub(super) fn tls(roots: TrustRoots<'_>, is_http2: bool) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has the default versions");
     let builder = match roots {
         TrustRoots::System => builder.with_native_roots().map_err(TrustRootsError::System)?,
         TrustRoots::File(file) => builder.with_root_certificates(read(file).map_err(TrustRootsError::File)?),
         TrustRoots::None => builder.with_root_certificates(RootCertStore::empty()),
+        TrustRoots::Any => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
     };
-    Ok(builder.with_no_client_auth())
+    let mut config = builder.with_no_client_auth();
+    config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+    Ok(config)
 }
 
 fn read(file: &Path) -> Result<RootCertStore, String> {
@@ -73,4 +80,43 @@ fn read(file: &Path) -> Result<RootCertStore, String> {
         roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
     }
     if roots.is_empty() { Err("no certificates found".to_owned()) } else { Ok(roots) }
+}
+
+/// The verifier of [`TrustRoots::Any`]. It only checks that the server has the key of its certificate.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
 }

@@ -36,6 +36,8 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         triggers: None,
         expected: None,
         frozen: None,
+        grace: None,
+        pending_wake: None,
     }
 }
 
@@ -44,6 +46,10 @@ fn demand(replicas: u32, next: Option<u64>) -> Option<Needed> {
     let reason = DemandReason::Load;
     let because = DemandSummary { reason, calls_per_minute: 600, call_millis: 500, slots_per_replica: 2 };
     Some(Needed { replicas, because, next: next.map(secs) })
+}
+
+fn timeout(seconds: Option<u64>) -> ScheduleOverrides {
+    ScheduleOverrides { idle_timeout: seconds.map(secs), ..ScheduleOverrides::default() }
 }
 
 fn blocker(kind: BlockerKind) -> Blocker {
@@ -124,7 +130,7 @@ fn at_start_below_the_minimum_is_the_minimum() {
 fn at_start_of_zero_is_one_when_needed() {
     check(&spec(0, 0), |r| r.waiting = 1, (1, "waiting_requests", Some(300)));
     check(&spec(0, 0), |_| {}, (0, "idle", None));
-    assert_eq!(replicas_to_be_ready(&spec(0, 0)), 1);
+    assert_eq!(spec(0, 0).replicas_to_be_ready(), 1);
 }
 
 #[test]
@@ -152,12 +158,13 @@ fn more_than_asked_for_at_start_is_kept_while_needed() {
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
     let woken = |r: &mut ScaleInput<'_>| {
-        r.schedule = ScheduleAges { since_wake: Some(secs(60)), idle_timeout: None, change_in: Some(secs(86_340)) };
+        r.schedule =
+            ScheduleAges { since_wake: Some(secs(60)), overrides: timeout(None), change_in: Some(secs(86_340)) };
     };
     check(&spec(0, 1), woken, (1, "schedule", Some(240)));
     let shorter = |r: &mut ScaleInput<'_>| {
         r.schedule =
-            ScheduleAges { since_wake: Some(secs(60)), idle_timeout: Some(secs(60)), change_in: Some(secs(7)) };
+            ScheduleAges { since_wake: Some(secs(60)), overrides: timeout(Some(60)), change_in: Some(secs(7)) };
         r.replicas_requested = 1;
     };
     check(&spec(0, 1), shorter, (0, "idle", Some(7)));
@@ -448,7 +455,7 @@ fn cases() -> impl Strategy<Value = Case> {
         let (replicas_requested, replicas_ready, waiting, in_flight) = counts;
         let (since_call, since_seen, since_any_call, since_wake) = ages;
         let (awake_when_never_called, dependent_waits, dependent_called, idle_timeout) = others;
-        let schedule = ScheduleAges { since_wake, idle_timeout: idle_timeout.map(secs), change_in: None };
+        let schedule = ScheduleAges { since_wake, overrides: timeout(idle_timeout), change_in: None };
         let waiting_dependent = (dependent_waits && since_call.is_none()).then(dependent);
         let called = dependent_called.map(|age| (age, dependent()));
         let reading = ScaleInput {
@@ -616,4 +623,30 @@ fn a_new_gateway_leaves_frozen_pods_as_they_are() {
     assert_eq!(since_seen(1, false), (1, Reason::FoundRunning, MayFreeze::Keep));
     assert_eq!(since_seen(1, true), (1, Reason::NeverCalled, MayFreeze::Keep));
     assert_eq!(since_seen(300, true), (1, Reason::Frozen, MayFreeze::Yes));
+}
+
+#[test]
+fn a_schedule_replaces_the_minimums() {
+    let scheduled = |replicas_min, replicas_at_start, waiting| {
+        move |r: &mut ScaleInput<'_>| {
+            r.schedule.overrides = ScheduleOverrides { idle_timeout: None, replicas_min, replicas_at_start };
+            r.waiting = waiting;
+        }
+    };
+    check(&spec(0, 1), scheduled(Some(2), None, 0), (2, "replicas_min", None));
+    check(&spec(2, 1), scheduled(Some(0), None, 0), (0, "idle", None));
+    check(&spec(1, 1), scheduled(None, Some(3), 0), (1, "replicas_min", None));
+    check(&spec(1, 1), scheduled(None, Some(3), 1), (3, "waiting_requests", Some(300)));
+}
+
+#[test]
+fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
+    let busy = |replicas| {
+        move |r: &mut ScaleInput<'_>| {
+            (r.replicas_requested, r.in_flight, r.demand) = (5, 1, demand(2, None));
+            r.grace = Some(GracePeriod { left: secs(7), replicas });
+        }
+    };
+    check(&spec(0, 1), busy(4), (4, "recent_start", Some(7)));
+    check(&spec(0, 1), busy(0), (2, "demand", Some(7)));
 }

@@ -29,7 +29,6 @@ fn check<'a>(
         now: NOW,
         spec: &SPEC,
         problems: &[],
-        image: Some("example/reports:2.4"),
         replicas_requested: requested,
         replicas_ready: ready,
         decision: Some((decision, secs(0))),
@@ -161,53 +160,23 @@ fn says_what_a_start_waits_for() {
 fn says_what_is_wrong_and_what_to_check() {
     use FunctionState::{Attention, Starting};
     let wake = decision(1, Reason::WaitingRequests, Some(300));
-    let failing = |reason: &'static str, message: Option<&'static str>| {
-        Some(Failure { reason, message, lasts: secs(11 * 60 + 5) })
-    };
-    for (reason, message, text) in [
+    let broken = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
+    let slow = StartFailure::new(FailureSeverity::Slow, "Unhealthy", "probe failed");
+    for (replicas, cause, lasts, expected) in [
         (
-            "ImagePullBackOff",
-            Some("Back-off pulling image: not found"),
-            "Cannot start for 11 min: image example/reports:2.4 not found. 4 requests wait.",
+            (1, 0),
+            &broken,
+            4,
+            (Starting, "Starting for 14 min because a request waits for it: ErrImagePull: not found."),
         ),
-        (
-            "ErrImagePull",
-            None,
-            "Cannot start for 11 min: image example/reports:2.4 cannot be pulled. Check its name and the pull secret. 4 \
-             requests wait.",
-        ),
-        (
-            "CrashLoopBackOff",
-            Some("its process ended with exit code 1; see its output"),
-            "Cannot start for 11 min: its process ended with exit code 1; see its output. 4 requests wait.",
-        ),
-        (
-            "Unschedulable",
-            Some("0/3 nodes are available: 3 Insufficient cpu."),
-            "Cannot start for 11 min: no node has room for it: 0/3 nodes are available: 3 Insufficient cpu. 4 requests \
-             wait.",
-        ),
-        (
-            "CreateContainerConfigError",
-            Some("secret \"db\" not found"),
-            "Cannot start for 11 min: CreateContainerConfigError: secret \"db\" not found. 4 requests wait.",
-        ),
+        ((1, 0), &broken, 5, (Attention, "Cannot start for a few seconds: ErrImagePull: not found.")),
+        ((3, 2), &broken, 660, (Attention, "Only 2 of 3 replicas ready for 11 min: ErrImagePull: not found.")),
+        ((1, 1), &broken, 660, (Attention, "A replica is not ready for 11 min: ErrImagePull: not found.")),
+        ((1, 0), &slow, 59, (Starting, "Starting for 14 min because a request waits for it: Unhealthy: probe failed.")),
+        ((1, 0), &slow, 60, (Attention, "Not ready for 1 min: Unhealthy: probe failed.")),
     ] {
-        check((1, 0), &wake, |f| (f.failure, f.waiting) = (failing(reason, message), 4), (Attention, text));
+        check(replicas, &wake, |f| f.failure = Some(Failure { cause, lasts: secs(lasts) }), expected);
     }
-    let short = Failure { reason: "CrashLoopBackOff", message: None, lasts: secs(9) };
-    check(
-        (1, 0),
-        &wake,
-        |f| f.failure = Some(short),
-        (Starting, "Starting for 14 min because a request waits for it."),
-    );
-    check(
-        (3, 2),
-        &wake,
-        |f| f.failure = failing("CrashLoopBackOff", None),
-        (Attention, "Only 2 of 3 replicas ready for 11 min: its process keeps ending. See its log."),
-    );
     let unknown = Blocker { dependency: Dependency::Workload("catalgo".to_owned()), kind: BlockerKind::Unknown };
     check(
         (0, 0),
@@ -241,13 +210,13 @@ fn required_action_comes_first() {
 
 #[test]
 fn times_are_those_of_the_state() {
+    let cause = StartFailure::new(FailureSeverity::Broken, "Error", "");
     let spec = FunctionSpec::default();
     let decision = decision(1, Reason::Call, Some(300));
     let mut function = ExplainInput {
         now: NOW,
         spec: &spec,
         problems: &[],
-        image: None,
         replicas_requested: 1,
         replicas_ready: 1,
         decision: Some((&decision, secs(100))),
@@ -267,7 +236,7 @@ fn times_are_those_of_the_state() {
         (since, until)
     };
     assert_eq!(times(&function), (Some(NOW - 40_000), Some(NOW + 240_000)));
-    function.failure = Some(Failure { reason: "CrashLoopBackOff", message: None, lasts: secs(20) });
+    function.failure = Some(Failure { cause: &cause, lasts: secs(20) });
     assert_eq!(times(&function).0, Some(NOW - 20_000));
     (function.replicas_requested, function.replicas_ready, function.failure) = (0, 0, None);
     assert_eq!(times(&function), (Some(NOW - 40_000), None));

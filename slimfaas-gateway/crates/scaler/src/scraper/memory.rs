@@ -29,16 +29,18 @@ pub(super) struct TriggerMemory {
     /// Parsed queries, in the order of the triggers.
     queries: Vec<Result<Query, String>>,
     /// Sources by name; `None` stands for the function's pods and the gateway.
-    sources: BTreeMap<Option<String>, Source>,
-    look_back: Duration,
+    pub(super) sources: BTreeMap<Option<String>, ScrapedSource>,
+    /// Maximum age of a sample that an instant selector uses.
+    pub(super) look_back: Duration,
     steps: ScaleHistory,
     replicas: Option<u32>,
 }
 
-struct Source {
+/// The samples of one source, and the result of its last scrape.
+pub(super) struct ScrapedSource {
     /// Names of the metrics that its triggers use.
-    metrics: BTreeSet<String>,
-    samples: Samples,
+    pub(super) metrics: BTreeSet<String>,
+    pub(super) samples: Samples,
     answered: Option<Duration>,
     /// Error of the last scrape, if it failed.
     problem: Option<String>,
@@ -58,7 +60,7 @@ impl TriggerMemory {
             let own: Vec<&Query> = own.filter_map(|(_, query)| query.as_ref().ok()).collect();
             let window = own.iter().map(|query| query.range).max().unwrap_or_default().max(look_back);
             let metrics = own.iter().flat_map(|query| query.metrics.iter().cloned()).collect();
-            sources.entry(name).or_insert_with(|| Source {
+            sources.entry(name).or_insert_with(|| ScrapedSource {
                 metrics,
                 samples: Samples::new(window),
                 answered: None,
@@ -135,7 +137,9 @@ impl TriggerMemory {
             value: value.as_ref().ok().copied(),
         });
         let wanted = replicas_by_triggers(&readings.collect::<Vec<_>>(), current, scale.from_zero);
-        let replicas = wanted.map(|wanted| self.steps.allowed(now, current, wanted, function.spec.replicas_min, scale));
+        // The scaler applies the minimum for the time of day.
+        let replicas_min = function.spec.minimums().map(|(idle, _)| idle).min().unwrap_or(0);
+        let replicas = wanted.map(|wanted| self.steps.allowed(now, current, wanted, replicas_min, scale));
         let status = |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, String>)| TriggerStatus {
             name,
             threshold: trigger.threshold,
@@ -175,7 +179,7 @@ fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
     })
 }
 
-impl Source {
+impl ScrapedSource {
     /// Evaluates `query`; returns `None` if the source has no recent scrape.
     fn value(&self, query: &Query, now: Duration, look_back: Duration) -> Option<Result<f64, String>> {
         self.answered.filter(|answered| now.saturating_sub(*answered) < look_back)?;

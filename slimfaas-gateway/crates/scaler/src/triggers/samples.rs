@@ -337,6 +337,25 @@ impl Samples {
         Ok(())
     }
 
+    /// Adds the series of `metrics` in `other`. Fails, with some of them added, at the memory limit.
+    pub(crate) fn copy_from(&mut self, other: &Self, metrics: &BTreeSet<String>) -> Result<(), SamplesFull> {
+        for metric in metrics {
+            for (labels, samples) in other.series.get(metric).into_iter().flatten() {
+                self.bytes += series_bytes(metric, labels) + samples.len() * SAMPLE_BYTES;
+                if self.bytes > self.bytes_max {
+                    return Err(SamplesFull);
+                }
+                self.series.entry(metric.clone()).or_default().insert(labels.clone(), samples.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of samples of each series.
+    pub(crate) fn lengths(&self) -> impl Iterator<Item = usize> {
+        self.series.values().flat_map(BTreeMap::values).map(VecDeque::len)
+    }
+
     fn expire(&mut self, now: Duration) {
         let Some(start) = now.checked_sub(self.window).map(millis) else { return };
         let mut freed = 0;

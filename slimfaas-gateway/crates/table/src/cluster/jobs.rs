@@ -43,6 +43,14 @@ pub trait JobRunner: Send + Sync + 'static {
 
     /// Opens the log of a run. With `follow`, the stream continues as the log grows.
     fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>>;
+
+    /// Returns why the cluster last denied the creation of a run, to any gateway. Sends no request.
+    fn creation_failure(&self, _run: RunId) -> Option<String> {
+        None
+    }
+
+    /// Reports why a run cannot start or has failed, if the cluster supports such reports.
+    fn report_failure(&self, _run: &RunName, _reason: &str) {}
 }
 
 /// The job definitions found in a cluster.

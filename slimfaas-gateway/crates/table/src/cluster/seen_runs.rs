@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunState;
@@ -17,6 +18,8 @@ pub struct SeenRun {
     pub job: FunctionId,
     /// Current state in the cluster.
     pub state: RunState,
+    /// The reason why the pod of the run is not created, does not start, or has failed.
+    pub failure: Option<StartFailure>,
     /// Time at which the run was queued, in Unix milliseconds.
     pub queued_ms: u64,
     /// Time at which the run was started, in Unix milliseconds.
@@ -27,4 +30,17 @@ pub struct SeenRun {
     pub is_leaving: bool,
     /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets another value.
     pub held: Option<Arc<str>>,
+}
+
+impl SeenRun {
+    /// Returns why the run has failed or does not start, if it has a problem.
+    pub fn reason(&self) -> Option<String> {
+        match (&self.state, &self.failure) {
+            (RunState::Succeeded, _) => None,
+            (RunState::Failed(reason), None) => Some(reason.clone()),
+            // The store truncates reasons, so the pod's failure replaces the Job's generic message.
+            (RunState::Failed(reason), Some(failure)) => Some(format!("{}: {failure}", reason.split(':').next()?)),
+            (_, failure) => failure.as_ref().map(StartFailure::to_string),
+        }
+    }
 }

@@ -208,7 +208,7 @@ fn add_messaging(span: &mut SpanWriter<'_>, operation: &str, destination: &str, 
 
 fn add_replica(span: &mut SpanWriter<'_>, endpoint: &Endpoint) {
     span.text("k8s.pod.name", &endpoint.pod);
-    let port = match &endpoint.address {
+    let port = match &endpoint.url.address {
         Address::Socket(address) => {
             span.display("server.address", address.ip());
             address.port()

@@ -43,9 +43,8 @@ impl Index {
         if is_gateway {
             guarded.insert(own.peer_port, GuardFlags::PEER_PORT);
         } else if let Some(flags) = spec.and_then(|spec| guard(spec)) {
-            let serving = workload.function.as_ref().and_then(|function| function.serving.as_ref());
-            // Includes the probe's port, which is the fallback if nothing listens on the declared one.
-            let ports = serving.into_iter().flat_map(|serving| serving.ports.iter().copied().chain(serving.undeclared));
+            let of_template = parsed.iter().flat_map(|parsed| parsed.ports.iter().copied());
+            let ports = of_template.chain(self.pods_of(workload).flat_map(|pod| pod.port.numbers()));
             guarded.extend(ports.map(|port| (port, flags)));
         }
         IdentityWorkload {

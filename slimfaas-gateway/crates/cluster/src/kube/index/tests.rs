@@ -1,13 +1,16 @@
 use serde_json::{Value, json};
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::WorkloadKind;
-use slimfaas_table::view::Address;
+use slimfaas_table::view::{Address, BaseUrl};
 
 use super::*;
+use crate::kube::failure::StartEvent;
+use crate::kube::port::PodPorts;
 
 const DEMO: &str = "demo";
 
 fn index() -> Index {
-    Index::new(UrlTemplate::parse("http://{pod_ip}:{pod_port}").expect("a template"))
+    Index::new(UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).expect("a template"))
 }
 
 fn id(name: &str) -> FunctionId {
@@ -23,7 +26,7 @@ fn workload(kind: WorkloadKind, uid: &str, name: &str, created: u32, annotations
         "spec": {
             "replicas": 1, "selector": {}, "serviceName": "s",
             "template": {
-                "metadata": {"annotations": annotations},
+                "metadata": {"annotations": annotations, "labels": {"app": name}},
                 "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
             },
         },
@@ -104,6 +107,18 @@ fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
 }
 
 #[test]
+fn a_pod_behind_a_service_url_waits_for_the_kubelet() {
+    let mut index = Index::new(UrlTemplates::parse("http://{function_name}", None).expect("a template"));
+    index.put_workload(workload(WorkloadKind::StatefulSet, "s1", "fib", 0, json!({"SlimFaas/Function": "true"})));
+    let at = |ready| pod("a", ("StatefulSet", "s1", "fib"), "10.0.0.1", ready);
+    index.put_pod(at(false));
+    index.put_probe_result(&uid("a"), PASSED);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    index.put_pod(at(true));
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+}
+
+#[test]
 fn own_probe_counts_only_until_kubernetes_reports_readiness() {
     let mut index = index();
     let set = ("StatefulSet", "s1", "fib");
@@ -116,11 +131,11 @@ fn own_probe_counts_only_until_kubernetes_reports_readiness() {
     assert_eq!(index.probe_targets(&id("fib")).len(), 1);
     index.put_probe_result(&uid("a"), PASSED);
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
-    assert!(index.probe_targets(&id("fib")).is_empty());
     let pod = &index.report(&id("fib")).expect("a function").pods[0];
-    assert_eq!(pod.address, Some(Address::Socket("10.0.0.1:5000".parse().unwrap())));
+    assert_eq!(pod.url, Some(BaseUrl::http(Address::Socket("10.0.0.1:5000".parse().unwrap()))));
     index.put_pod(at(true));
     assert_eq!(states(&index, "fib"), [PodState::Ready]);
+    assert!(index.probe_targets(&id("fib")).is_empty());
     // From now on only the readiness that Kubernetes reports counts.
     index.put_pod(at(false));
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
@@ -142,7 +157,7 @@ fn pod_without_a_listener_is_not_ready() {
     index.put_workload(function("d", "fib"));
     // Kubernetes calls it ready, since it has no probe.
     let mut unprobed = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
-    unprobed.serving.readiness = ReadinessCheck::Tcp { port: 5000 };
+    unprobed.serving.answers_on = None;
     index.put_pod(unprobed);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
     index.put_probe_result(&uid("a"), LISTENS);
@@ -170,7 +185,7 @@ fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
     let mut gated = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", false);
     gated.others_ready = false;
     let mut opaque = pod("b", ("ReplicaSet", "rs", "fib-1"), "10.0.0.2", false);
-    opaque.serving.readiness = ReadinessCheck::Opaque;
+    opaque.serving.checks = None;
     index.put_pod(gated);
     index.put_pod(opaque.clone());
     index.put_probe_result(&uid("a"), PASSED);
@@ -182,16 +197,72 @@ fn readiness_gates_and_opaque_probes_wait_for_kubernetes() {
 }
 
 #[test]
+fn own_probe_counts_only_while_the_container_runs() {
+    let mut index = index();
+    index.put_workload(function("d", "fib"));
+    let waiting = PodFacts { stage: Stage::Scheduled, ..pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", false) };
+    index.put_pod(waiting);
+    assert!(index.probe_targets(&id("fib")).is_empty());
+    index.put_probe_result(&uid("a"), PASSED);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+}
+
+fn ports(container: Value) -> PodPorts {
+    PodPorts::of(&serde_json::from_value(json!({"containers": [container]})).expect("a pod spec"), &BTreeMap::new())
+}
+
+#[test]
+fn port_protocol_and_guard_follow_the_service() {
+    let mut index = index();
+    let private = json!({"SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": "Private"});
+    index.put_workload(workload(WorkloadKind::Deployment, "d", "fib", 0, private));
+    index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
+    let service = |namespace: &str, app: &str| {
+        let object = json!({
+            "metadata": {"uid": "s", "namespace": namespace, "name": "front"},
+            "spec": {"selector": {"app": app}, "ports": [{"port": 3000, "appProtocol": "kubernetes.io/h2c"}]},
+        });
+        ServiceFacts::of(serde_json::from_value(object).expect("a Service"))
+    };
+    let check = |index: &mut Index, port: u16, protocol: UpstreamProtocol, guarded: &[u16]| {
+        let report = index.report(&id("fib")).expect("a function");
+        assert_eq!(report.pods[0].url, Some(BaseUrl::http(Address::Socket(([10, 0, 0, 1], port).into()))));
+        assert_eq!(report.spec.protocol, protocol);
+        assert!(index.take_identities_changed());
+        let own = identities::Installation { workload: None, namespace: DEMO, peer_port: 1, agent: "agent" };
+        assert_eq!(index.identified(&own)[0].guarded.keys().copied().collect::<Vec<_>>(), guarded);
+    };
+    assert!(index.set_service(&uid("s"), service("other", "fib")).is_empty());
+    assert!(index.set_service(&uid("s"), service(DEMO, "other")).is_empty());
+    check(&mut index, 5000, UpstreamProtocol::Http1, &[5000]);
+    assert_eq!(index.set_service(&uid("s"), service(DEMO, "fib")), [id("fib")]);
+    check(&mut index, 3000, UpstreamProtocol::H2c, &[3000, 5000]);
+    // A late result for the former port does not count.
+    index.put_probe_result(&uid("a"), PASSED);
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    assert_eq!(index.set_service(&uid("s"), None), [id("fib")]);
+    check(&mut index, 5000, UpstreamProtocol::Http1, &[5000]);
+    let mut older = pod("b", ("ReplicaSet", "rs", "fib-0"), "10.0.0.2", true);
+    older.ports = ports(json!({"name": "main", "ports": [{"containerPort": 4000}]}));
+    index.put_pod(older);
+    check(&mut index, 5000, UpstreamProtocol::Http1, &[4000, 5000]);
+}
+
+#[test]
 fn replaces_and_reports_a_wrong_port() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
-    index.put_pod(pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true));
+    let mut facts = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
+    facts.ports = ports(json!({
+        "name": "main", "ports": [{"containerPort": 5000}], "readinessProbe": {"httpGet": {"port": 5001}},
+    }));
+    index.put_pod(facts);
     index.put_probe_result(&uid("a"), ProbeResult { port: 5001, ..PASSED });
     let report = index.report(&id("fib")).expect("a function");
-    assert_eq!(report.pods[0].address, Some(Address::Socket("10.0.0.1:5001".parse().unwrap())));
+    assert_eq!(report.pods[0].url, Some(BaseUrl::http(Address::Socket("10.0.0.1:5001".parse().unwrap()))));
     assert_eq!(
         report.problems[0].to_string(),
-        "containerPort: nothing listens on the declared port 5000; used instead: 5001, the port of its probe"
+        "SlimFaas/Port: nothing listens on the declared port 5000; used instead: 5001, the port of its probe"
     );
 }
 
@@ -352,4 +423,25 @@ fn an_autoscaler_belongs_to_the_workload_that_it_targets() {
     assert_eq!(shown(&index), Some((true, 0)));
     assert_eq!(index.remove_autoscaler(&uid("h")).count(), 1);
     assert_eq!(shown(&index), None);
+}
+
+#[test]
+fn past_failures_do_not_explain_later_starts() {
+    let mut index = index();
+    let reason = |index: &Index, now| index.start_failure(&id("db"), now).map(|failure| failure.reason);
+    index.put_workload(workload(WorkloadKind::StatefulSet, "s", "db", 0, Value::Null));
+    for (about, reason) in [("s", "FailedCreate"), ("a", "FailedMount")] {
+        let metadata = json!({"uid": reason, "creationTimestamp": "1970-01-01T00:00:00Z"});
+        let event = json!({"metadata": metadata, "involvedObject": {"uid": about}, "reason": reason});
+        index.events.put(StartEvent::of(serde_json::from_value(event).expect("an Event")).expect("about a start"));
+    }
+    assert_eq!(reason(&index, 0).as_deref(), Some("FailedCreate"));
+    let running = pod("a", ("StatefulSet", "s", "db"), "10.0.0.1", false);
+    index.put_pod(PodFacts { ip: None, stage: Stage::Scheduled, ..running.clone() });
+    assert_eq!(reason(&index, 0).as_deref(), Some("FailedMount"));
+    index.put_pod(running.clone());
+    assert_eq!(reason(&index, 0), None);
+    let failure = Some(StartFailure::new(FailureSeverity::Delayed, "Evicted", ""));
+    index.put_pod(PodFacts { uid: uid("b"), stage: Stage::Ended, failure, evicted_at: Some(0), ..running });
+    assert_eq!((reason(&index, 59).as_deref(), reason(&index, 60)), (Some("Evicted"), None));
 }

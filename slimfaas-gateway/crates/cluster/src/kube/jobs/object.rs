@@ -35,6 +35,9 @@ pub(super) const HELD: &str = "SlimFaas/Held";
 /// Job in time; the margin keeps the result available if all gateways are down.
 pub(super) const TTL_MARGIN_SECONDS: u32 = 600;
 
+/// User id of the gateway's image.
+const NONROOT_USER: u32 = 65532;
+
 /// Converts a CronJob to a job definition, or returns `None` if it does not define a SlimFaas job.
 pub(super) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, KubeJobSpec)> {
     let ObjectMeta { annotations, name, namespace, deletion_timestamp, .. } = object.metadata;
@@ -143,6 +146,19 @@ fn kube_variable(variable: &EnvVar) -> KubeEnvVar {
 
 pub(super) fn container_name(job: &FunctionId) -> String {
     job.name.replace('_', "-").trim_matches('-').to_owned()
+}
+
+/// Returns the template for jobs without one, if `namespace` enforces the Pod Security Standard `restricted`. The pod
+/// runs as `user`, because the image's own user may be root, or a name that the kubelet cannot verify.
+pub(super) fn restricted_template(namespace: &ObjectMeta, user: u32) -> Option<KubeJobSpec> {
+    let level = namespace.labels.as_ref()?.get("pod-security.kubernetes.io/enforce")?;
+    let context = json!({
+        "runAsNonRoot": true, "runAsUser": if user == 0 { NONROOT_USER } else { user },
+        "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    });
+    let template = json!({"template": {"spec": {"containers": [{"name": "", "securityContext": context}]}}});
+    (level == "restricted").then(|| serde_json::from_value(template).expect("a JobSpec"))
 }
 
 /// The Job of a run: the definition's template, if any, with the options of this run.

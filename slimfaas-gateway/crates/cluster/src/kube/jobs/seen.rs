@@ -30,6 +30,7 @@ impl ObservedRun {
         let seen = SeenRun {
             job: FunctionId::new(job.metadata.namespace.as_deref()?, labels.get(object::JOB_NAME)?),
             state: state(job),
+            failure: None,
             queued_ms: millis(object::QUEUED),
             started_ms: millis(object::STARTED),
             ttl_ms: u64::from(ttl) * 1000,

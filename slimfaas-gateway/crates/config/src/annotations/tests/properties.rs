@@ -7,7 +7,7 @@ use chrono::{NaiveTime, Timelike};
 use proptest::prelude::*;
 use serde_json::json;
 use slimfaas_model::path::PathPrefix;
-use slimfaas_model::schedule::{Schedule, ScheduledTimeout};
+use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::spec::{
     CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSpec,
     ScaleTrigger,
@@ -22,11 +22,14 @@ type Annotations = BTreeMap<String, String>;
 fn bad_values(key: &str) -> &'static [&'static str] {
     match &key[PREFIX.len()..] {
         "Function"
+        | "Port"
         | "SubscribeEvents"
         | "PathsStartWithVisibility"
         | "UpgradeProtocols"
         | "UrlsPathStartWithVisibility"
         | "ExcludeDeploymentsFromVisibilityPrivate" => &[],
+        // They override their older names even if invalid, with the same parser.
+        "MinIdleReplicas" | "MinActiveReplicas" => &[],
         "DependsOn" => &["[", "[1]"],
         _ => &["", "x", "-1", "1e3", "[]", "4294967296", "nul"],
     }
@@ -137,12 +140,14 @@ fn time_of_day() -> impl Strategy<Value = NaiveTime> {
 
 fn schedule() -> impl Strategy<Value = Schedule> {
     let wake_ups = prop::collection::btree_set(time_of_day(), 0..5);
-    let timeouts = prop::collection::btree_map(time_of_day(), whole_seconds(NUMBER_MAX), 0..5);
+    let overrides = whole_seconds(NUMBER_MAX)
+        .prop_map(|timeout| ScheduleOverrides { idle_timeout: Some(timeout), ..ScheduleOverrides::default() });
+    let timeouts = prop::collection::btree_map(time_of_day(), overrides, 0..5);
     (prop::sample::select(chrono_tz::TZ_VARIANTS.to_vec()), wake_ups, timeouts).prop_map(
         |(zone, wake_ups, timeouts)| Schedule {
             zone,
             wake_ups: wake_ups.into_iter().collect(),
-            idle_timeouts: timeouts.into_iter().map(|(from, timeout)| ScheduledTimeout { from, timeout }).collect(),
+            entries: timeouts.into_iter().map(|(from, overrides)| ScheduleEntry { from, overrides }).collect(),
         },
     )
 }
@@ -224,7 +229,11 @@ fn spec() -> impl Strategy<Value = FunctionSpec> {
             replicas_min: numbers.0,
             replicas_at_start: numbers.1,
             idle_timeout: numbers.2,
-            concurrency: ConcurrencyLimits { per_function: numbers.3, per_pod: numbers.4 },
+            concurrency: ConcurrencyLimits {
+                per_function: numbers.3,
+                per_pod: numbers.4,
+                includes_synchronous: numbers.3 > numbers.4,
+            },
             wakes_with_any: words.0,
             default_visibility: words.1,
             trust: words.2,
@@ -258,6 +267,7 @@ fn written(spec: &FunctionSpec) -> Annotations {
         put("NumberParallelRequestPerPod", limit.to_string());
     }
     put("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", spec.wakes_with_any.to_string());
+    put("LimitSynchronousCalls", spec.concurrency.includes_synchronous.to_string());
     put("WakeOnEvent", spec.wake_on_event.to_string());
     put("DefaultVisibility", spec.default_visibility.as_str().into());
     put("DefaultTrust", spec.trust.as_str().into());
@@ -294,9 +304,9 @@ fn written(spec: &FunctionSpec) -> Annotations {
 fn written_schedule(schedule: &Schedule) -> serde_json::Value {
     let time = |time: &NaiveTime| format!("{}:{:02}", time.hour(), time.minute());
     let timeouts: Vec<_> = schedule
-        .idle_timeouts
+        .entries
         .iter()
-        .map(|entry| json!({ "Time": time(&entry.from), "Value": entry.timeout.as_secs() }))
+        .filter_map(|entry| Some(json!({"Time": time(&entry.from), "Value": entry.overrides.idle_timeout?.as_secs()})))
         .collect();
     json!({ "TimeZoneID": schedule.zone.name(),
             "Default": { "WakeUp": schedule.wake_ups.iter().map(time).collect::<Vec<_>>(),
@@ -358,9 +368,9 @@ proptest! {
 
         // Without a last value, it counts as absent, except for visibility and trust.
         let (read, problems) = parse(&spoiled);
-        prop_assert_eq!(problems.len(), 1);
+        let (mut expected, problems_if_absent) = parse(&without);
+        prop_assert_eq!(problems.len(), 1 + problems_if_absent.len());
         prop_assert_eq!(&problems[0].key, key);
-        let (mut expected, _) = parse(&without);
         match key {
             "SlimFaas/DefaultVisibility" => expected.default_visibility = Visibility::Private,
             "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" => expected.trust = Trust::Untrusted,

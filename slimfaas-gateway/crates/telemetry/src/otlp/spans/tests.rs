@@ -6,6 +6,7 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 use slimfaas_config::otlp::{Otlp, TraceSampler};
+use slimfaas_model::address::BaseUrl;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_table::start::{StartPhase, StartTrace};
@@ -26,7 +27,7 @@ fn tracer(ratio: f64) -> (Tracer, Arc<ExportStats>) {
 
 fn endpoint() -> Arc<Endpoint> {
     let address = Address::Host("replica".into(), 8080);
-    Arc::new(Endpoint::new(&Arc::from("fun-0"), address, None, UpstreamProtocol::Http1))
+    Arc::new(Endpoint::new(&Arc::from("fun-0"), BaseUrl::http(address), UpstreamProtocol::Http1))
 }
 
 fn begin(tracer: &Tracer, caller: Option<&'static str>, started: Instant) -> Box<RequestTrace> {

@@ -1,0 +1,257 @@
+//! Routes permit RPCs around failed links, and decides which gateways share the limits.
+//!
+//! Each peer is probed directly and then through every other peer, like the indirect probes of SWIM (Das et al., 2002).
+//! RPCs take the route that answered. So a failed link does not change the set of gateways, and to the transfer
+//! protocol it is only a delay.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use slimfaas_model::codec::Codec;
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_peer::{CallError, NotDone};
+use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_table::permits::Gateways;
+use tokio::sync::{Notify, watch};
+
+use super::wire::{PermitsReply, PermitsRequest};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum age of a reported connection refusal: the peer client repeats its last error while it backs off.
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Time without contact on any route after which a peer's permits are taken over.
+pub const LOST_AFTER: Duration = Duration::from_secs(30);
+
+/// The transport for permit RPCs, which simulations replace.
+pub trait PermitTransport: Send + Sync + 'static {
+    /// Sends a request to the named gateway and returns its reply.
+    fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a>;
+}
+
+/// The pending reply to a permit RPC.
+pub type PermitRpc<'a> = BoxFuture<'a, Result<Bytes, CallError>>;
+
+/// The result of probing a peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum PeerRoute {
+    /// The peer answers, or has not been probed yet.
+    #[default]
+    Direct,
+    /// The peer answers through the named gateway.
+    Via(Arc<str>),
+    /// The peer does not answer, and may be using its permits.
+    Silent,
+    /// The peer does not answer, and its lease has expired.
+    Lost,
+    /// No process listens at the peer's address.
+    Stopped,
+}
+
+type PeerRoutes = BTreeMap<Arc<str>, PeerRoute>;
+
+/// The routes from this gateway to its peers.
+pub(super) struct Mesh {
+    own: Arc<str>,
+    transport: Box<dyn PermitTransport>,
+    started: Instant,
+    /// Time of the latest request or probe reply from each running peer.
+    heard: Mutex<BTreeMap<Arc<str>, Instant>>,
+    routes: watch::Sender<PeerRoutes>,
+    gateways: watch::Sender<Option<Gateways>>,
+    probe_due: Notify,
+}
+
+impl Mesh {
+    pub(super) fn new(own: &Arc<str>, transport: impl PermitTransport) -> Self {
+        Self {
+            own: Arc::clone(own),
+            transport: Box::new(transport),
+            started: clock::now(),
+            heard: Mutex::default(),
+            routes: watch::Sender::default(),
+            gateways: watch::Sender::default(),
+            probe_due: Notify::new(),
+        }
+    }
+
+    /// Subscribes to the result of [`decide_gateways`].
+    pub(super) fn gateways(&self) -> watch::Receiver<Option<Gateways>> {
+        self.gateways.subscribe()
+    }
+
+    /// Records that a peer is running.
+    pub(super) fn note_heard(&self, peer: &Arc<str>) {
+        self.heard.lock().insert(Arc::clone(peer), clock::now());
+    }
+
+    /// Starts the next probes early.
+    pub(super) fn probe_now(&self) {
+        self.probe_due.notify_waiters();
+    }
+
+    /// Probes the peers in `membership`; never returns.
+    pub(super) async fn run(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
+        loop {
+            let mut peers = membership.borrow_and_update().to_vec();
+            peers.retain(|peer| peer.address != NOWHERE && peer.name != self.own);
+            let is_listed = |name: &Arc<str>| peers.iter().any(|peer| peer.name == *name);
+            self.heard.lock().retain(|name, _| is_listed(name));
+            self.routes.send_modify(|routes| routes.retain(|name, _| is_listed(name)));
+            self.publish(&peers);
+            tokio::select! {
+                biased; // the probes depend on the membership
+                () = changed_or_pending(&mut membership) => {}
+                _ = join_all(peers.iter().map(|peer| self.monitor(&peer.name, &peers))), if !peers.is_empty() => {}
+            }
+        }
+    }
+
+    fn publish(&self, peers: &[Peer]) {
+        let gateways = decide_gateways(&self.own, peers, &self.routes.borrow());
+        self.gateways.send_if_modified(|known| std::mem::replace(known, gateways.clone()) != gateways);
+    }
+
+    /// Probes one peer periodically; never returns.
+    async fn monitor(&self, peer: &Arc<str>, peers: &[Peer]) {
+        loop {
+            let route = self.probe(peer, peers).await;
+            if route != self.route(peer) {
+                tracing::info!(%peer, ?route, "changed the route for permits of concurrency limits");
+                self.routes.send_modify(|routes| drop(routes.insert(Arc::clone(peer), route)));
+                self.publish(peers);
+            }
+            let _is_early = tokio::time::timeout(PROBE_INTERVAL, self.probe_due.notified()).await.is_ok();
+        }
+    }
+
+    async fn probe(&self, peer: &Arc<str>, peers: &[Peer]) -> PeerRoute {
+        let began = clock::now();
+        let direct = self.send(peer, &PermitsRequest::Ping, PROBE_TIMEOUT).await;
+        if !matches!(direct, PermitsReply::NoReply | PermitsReply::NotRunning) {
+            self.note_heard(peer);
+            return PeerRoute::Direct;
+        }
+        // Also after a refusal, which may come from a firewall.
+        let relays: Vec<&Peer> = peers.iter().filter(|relay| relay.name != *peer).collect();
+        let ping = PermitsRequest::Ping.relayed_to(peer);
+        let replies = join_all(relays.iter().map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT))).await;
+        if let Some(at) = replies.iter().position(|reply| *reply == PermitsReply::Pong) {
+            self.note_heard(peer);
+            return PeerRoute::Via(Arc::clone(&relays[at].name));
+        }
+        let (former, mut heard) = (self.route(peer), self.heard.lock());
+        let last = heard.get(peer).copied();
+        let is_refused = direct == PermitsReply::NotRunning || replies.contains(&PermitsReply::TargetStopped);
+        if is_refused && last.is_none_or(|last| last + REFUSAL_AGE_MAX <= began) {
+            heard.remove(peer);
+            return PeerRoute::Stopped;
+        }
+        // A gateway that has just started adopts the verdict of those that have waited longer.
+        let was_gone = matches!(former, PeerRoute::Stopped | PeerRoute::Lost);
+        let is_gone = last.is_none() && (was_gone || replies.contains(&PermitsReply::TargetLost));
+        let is_late = last.unwrap_or(self.started) + LOST_AFTER <= began;
+        if is_gone || is_late { PeerRoute::Lost } else { PeerRoute::Silent }
+    }
+
+    fn route(&self, peer: &str) -> PeerRoute {
+        route_in(&self.routes.borrow(), peer)
+    }
+
+    /// Sends an RPC on the peer's current route. It fails at once if there is none, or when the route changes.
+    pub(super) async fn call(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
+        let (mut routes, route) = (self.routes.subscribe(), self.route(peer));
+        let (next_hop, request) = match &route {
+            PeerRoute::Direct => (peer, request.clone()),
+            PeerRoute::Via(relay) => (&**relay, request.relayed_to(peer)),
+            PeerRoute::Silent | PeerRoute::Lost | PeerRoute::Stopped => return PermitsReply::NoReply,
+        };
+        tokio::select! {
+            biased; // a reply counts on any route
+            reply = self.send(next_hop, &request, timeout) => reply,
+            () = wait_or_pending(&mut routes, |routes| route_in(routes, peer) != route) => PermitsReply::NoReply,
+        }
+    }
+
+    /// Forwards an encoded request of the peer `from` to the peer `to`.
+    pub(super) async fn relay(&self, from: &str, to: &str, request: Bytes, timeout: Duration) -> PermitsReply {
+        match self.route(to) {
+            PeerRoute::Direct => {
+                self.send(to, &PermitsRequest::Relayed { from: from.to_owned(), request }, timeout).await
+            }
+            PeerRoute::Via(_) | PeerRoute::Silent => PermitsReply::NoReply,
+            PeerRoute::Lost => PermitsReply::TargetLost,
+            PeerRoute::Stopped => PermitsReply::TargetStopped,
+        }
+    }
+
+    async fn send(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
+        match self.transport.call(peer, request.to_row().into(), timeout).await {
+            Ok(reply) => PermitsReply::from_row(reply).unwrap_or(PermitsReply::Refused),
+            // The peer runs an earlier version, which enforces limits locally.
+            Err(CallError::NotDone(NotDone::NoService)) => PermitsReply::Returned { used: Vec::new() },
+            Err(CallError::Failed(_) | CallError::NotDone(NotDone::Busy)) => PermitsReply::Refused,
+            Err(CallError::NotDone(NotDone::NotRunning)) => PermitsReply::NotRunning,
+            Err(error) => {
+                tracing::debug!(%peer, %error, "failed to send a permit RPC; will retry");
+                PermitsReply::NoReply
+            }
+        }
+    }
+}
+
+fn route_in(routes: &PeerRoutes, peer: &str) -> PeerRoute {
+    routes.get(peer).cloned().unwrap_or_default()
+}
+
+/// Returns the gateways that share the limits, or `None` if this gateway reaches no majority of those that may be
+/// serving. Between two halves, the one with the first name wins.
+fn decide_gateways(own: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Option<Gateways> {
+    let (mut reached, mut unreached, mut sharing) = (vec![own], Vec::new(), Vec::new());
+    for peer in peers {
+        let route = route_in(routes, &peer.name);
+        match route {
+            PeerRoute::Stopped => continue,
+            PeerRoute::Lost if !peer.ready => continue,
+            PeerRoute::Silent | PeerRoute::Lost => unreached.push(&peer.name),
+            PeerRoute::Direct | PeerRoute::Via(_) => reached.push(&peer.name),
+        }
+        sharing.extend((route != PeerRoute::Lost).then(|| Arc::clone(&peer.name)));
+    }
+    let wins_tie = reached.len() == unreached.len() && reached.iter().min() < unreached.iter().min();
+    (reached.len() > unreached.len() || wins_tie).then(|| Gateways::new(own, sharing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerRoute::{Direct, Lost, Silent, Stopped, Via};
+    use super::*;
+
+    /// Checks the decision of gateway `b`, given its routes to `a` and `c`.
+    fn check(routes: [PeerRoute; 2], ready: bool, expected: Option<&str>) {
+        let peers = ["a", "c"].map(|name| Peer { name: name.into(), address: NOWHERE, ready });
+        let routes: PeerRoutes = peers.iter().map(|peer| Arc::clone(&peer.name)).zip(routes).collect();
+        let names = decide_gateways(&"b".into(), &peers, &routes).map(|gateways| gateways.names().join(""));
+        assert_eq!(names.as_deref(), expected, "{routes:?}");
+    }
+
+    #[test]
+    fn only_a_majority_shares_limits() {
+        check([Via("c".into()), Direct], true, Some("abc"));
+        check([Silent, Direct], false, Some("abc"));
+        check([Lost, Direct], true, Some("bc"));
+        check([Silent, Silent], false, None);
+        check([Lost, Lost], true, None);
+        check([Lost, Lost], false, Some("b"));
+        check([Stopped, Stopped], true, Some("b"));
+        check([Stopped, Lost], true, Some("b"));
+        check([Lost, Stopped], true, None);
+    }
+}

@@ -162,6 +162,13 @@ spec:
           annotations:
             summary: "{{ $labels.namespace }}/{{ $labels.pod }} refuses to store requests: a disk is nearly full."
             runbook: Free space on the volumes, or enlarge them; see docs/operations.md#full-disk.
+        - alert: SlimFaasFunctionUnprotected
+          expr: max by (namespace, function) (slimfaas_function_unprotected) > 0
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "The guard of a pod of {{ $labels.namespace }}/{{ $labels.function }} is missing or unconfirmed."
+            runbook: The function's Event Unprotected names the cause; see docs/why.md#protection.
         - alert: SlimFaasForgedTags
           expr: sum by (namespace, pod) (increase(slimfaas_agent_tags_forged_total[10m])) > 0
           labels: {severity: critical}

@@ -1,8 +1,8 @@
-# For clusters with the Prometheus operator: scrapes gateways and agents, and adds alerts and a Grafana dashboard
+# For clusters with the Prometheus operator: scrapes gateways, and adds alerts and a Grafana dashboard
 # (docs/telemetry.md). The Helm chart installs the same files.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-resources: [servicemonitor.yaml, podmonitor.yaml, alerts.yaml]
+resources: [servicemonitor.yaml, alerts.yaml]
 configMapGenerator:
   - name: slimfaas-grafana
     namespace: default

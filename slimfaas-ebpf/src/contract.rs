@@ -5,13 +5,17 @@
 
 use core::fmt;
 
-use crate::record::{record, word};
+use crate::record::{flags, record, word};
 
 /// TCP option kind: experimental, shared by all experiments (RFC 6994).
 pub const OPTION_KIND: u8 = 254;
 /// The length of the option, including kind and length. It fits the 40 bytes of a TCP header next to the 20 bytes of
 /// the usual SYN options, or the 24 with MPTCP.
 pub const OPTION_LEN: usize = 16;
+
+/// `SO_PRIORITY` of a socket that connects without its process's identity. Setting it needs no capability, and no
+/// `IP_TOS` implies it.
+pub const ANONYMOUS_PRIORITY: u32 = 3;
 /// The experiment's identifier (RFC 6994); big endian on the wire.
 pub const OPTION_EXID: u16 = 0x5FA5;
 /// Maximum length of the options of a TCP header, in bytes.
@@ -27,7 +31,7 @@ const _: () = assert!(OPTIONS_ROOM >= OPTIONS_LEN_MAX + OPTION_LEN);
 pub const SOCKOPT_LEVEL: i32 = 0x5F;
 /// The option that returns a [`CallerReply`]. Another layout gets another number, so that gateways and agents of
 /// different versions cannot misread each other.
-pub const SOCKOPT_CALLER: i32 = 1;
+pub const SOCKOPT_CALLER: i32 = 2;
 
 word! {
     /// Identifies the workload of a process; see `identity::identity_of`.
@@ -41,57 +45,84 @@ impl Identity {
     pub const NODE: Self = Self(1);
 }
 
-word! {
-    /// Identifies the namespace of a workload; see `identity::namespace_of`.
-    pub struct NamespaceId;
+record! {
+    /// An unkeyed digest that stands for a namespace, a workload or an installation; see `identity`.
+    #[derive(Debug, PartialOrd, Ord, Hash)]
+    pub struct NameDigest: 16 bytes {
+        /// Bytes 0 to 3 of the digest.
+        0 => a: u32,
+        /// Bytes 4 to 7 of the digest.
+        4 => b: u32,
+        /// Bytes 8 to 11 of the digest.
+        8 => c: u32,
+        /// Bytes 12 to 15 of the digest.
+        12 => d: u32,
+    }
 }
 
-impl NamespaceId {
-    /// No namespace; `policy` treats it as different from every namespace, including itself.
-    pub const NONE: Self = Self(0);
+impl NameDigest {
+    /// No name; `policy` treats it as different from every namespace, including itself.
+    pub const NONE: Self = Self { a: 0, b: 0, c: 0, d: 0 };
 }
 
-word! {
+flags! {
     /// Properties of a known workload.
     pub struct IdentityFlags;
 }
 
 impl IdentityFlags {
-    /// A pod of the gateway: may connect to every guarded port.
+    /// A pod of a gateway. Its access follows from the rules for its installation.
     pub const GATEWAY: Self = Self(1);
-    /// A pod of the agent: may connect to the gateway's peer port.
+    /// A pod of the agent: gateways accept its reports.
     pub const AGENT: Self = Self(1 << 1);
     /// A workload whose calls do not count as internal.
     pub const UNTRUSTED: Self = Self(1 << 2);
-    /// Two workloads have this identity, so neither is trusted.
-    pub const CONTESTED: Self = Self(1 << 3);
-
-    /// Returns whether all of `flags` are set.
-    pub const fn has(self, flags: Self) -> bool {
-        self.0 & flags.0 == flags.0
-    }
-
-    /// Returns the union with `flags`.
-    pub const fn with(self, flags: Self) -> Self {
-        Self(self.0 | flags.0)
-    }
 }
 
-word! {
-    /// Restrictions on the callers of a guarded port.
+flags! {
+    /// The kind of a pod's guard. Without a flag, all TCP ports are closed to other namespaces.
     pub struct GuardFlags;
 }
 
 impl GuardFlags {
-    /// The gateway's peer port: only gateways and agents from any namespace, not the node.
-    pub const PEER_PORT: Self = Self(1);
-    /// Admits only gateways and the node, not the function's namespace.
+    /// The pod is not guarded, except for a peer port.
+    pub const OPEN: Self = Self(1);
+    /// The pod is closed to its own namespace too.
     pub const GATEWAYS_ONLY: Self = Self(1 << 1);
+}
 
-    /// Returns whether all of `flags` are set.
-    pub const fn has(self, flags: Self) -> bool {
-        self.0 & flags.0 == flags.0
-    }
+flags! {
+    /// Properties of one port of a pod.
+    pub struct PortFlags;
+}
+
+impl PortFlags {
+    /// The port is exempt from the pod's guard.
+    pub const OPEN: Self = Self(1);
+    /// The port serves metrics: monitors may connect, and their traffic counts as visits.
+    pub const SCRAPE: Self = Self(1 << 1);
+    /// The port serves no calls, so all of its traffic counts as visits.
+    pub const NO_CALLS: Self = Self(1 << 2);
+    /// A gateway's peer port: admits only peers, not the node, whatever the other flags are.
+    pub const PEER: Self = Self(1 << 3);
+}
+
+flags! {
+    /// The relation of a caller to a pod.
+    pub struct RuleFlags;
+}
+
+impl RuleFlags {
+    /// An installation with authority over the pod's namespace.
+    pub const GATEWAY: Self = Self(1);
+    /// The installation that the pod is a gateway of.
+    pub const PEER: Self = Self(1 << 1);
+    /// A caller that may connect to all ports.
+    pub const ALLOWED: Self = Self(1 << 2);
+    /// A caller that may connect to scrape ports.
+    pub const MONITOR: Self = Self(1 << 3);
+    /// A caller that is rejected, even if it is allowed or a monitor.
+    pub const EXCLUDED: Self = Self(1 << 4);
 }
 
 /// The result of checking the caller of an accepted connection.
@@ -101,7 +132,7 @@ pub enum Verdict {
     /// No tag: a caller outside of the cluster, a proxy, a node without the agent, or a SYN cookie.
     #[default]
     Untagged = 0,
-    /// A valid tag of a workload that the gateways know.
+    /// A valid tag of a workload that the agent knows.
     Known = 1,
     /// A valid tag of the node, or of a workload that is not watched.
     Foreign = 2,
@@ -215,70 +246,115 @@ record! {
 record! {
     /// The reply to [`SOCKOPT_CALLER`].
     #[derive(Debug)]
-    pub struct CallerReply: 16 bytes {
+    pub struct CallerReply: 76 bytes {
         /// Identity in the tag; unverified if the verdict is `Forged`.
         0 => identity: Identity,
         /// A [`Verdict`]; unknown numbers mean an unknown caller.
         4 => verdict: u32,
-        /// Namespace of the caller; set only if it is `Known`.
-        8 => namespace: NamespaceId,
-        /// Flags of the caller; set only if it is `Known`.
-        12 => flags: IdentityFlags,
+        /// Names and flags of the caller; zero unless it is `Known`.
+        8 => entry: IdentityEntry,
     }
 }
 
 record! {
     /// Value of the map of known identities, whose key is an [`Identity`].
     #[derive(Debug)]
-    pub struct IdentityEntry: 8 bytes {
+    pub struct IdentityEntry: 68 bytes {
         /// Namespace of the workload.
-        0 => namespace: NamespaceId,
+        0 => namespace: NameDigest,
+        /// Namespace and name, by which annotations refer to workloads of any kind.
+        16 => name: NameDigest,
+        /// Namespace, kind and name.
+        32 => workload: NameDigest,
+        /// Installation of a gateway; `NONE` for other workloads.
+        48 => installation: NameDigest,
         /// Role and trust of the workload.
-        4 => flags: IdentityFlags,
+        64 => flags: IdentityFlags,
     }
 }
 
 record! {
-    /// Key of the map of guarded ports: a pod's cgroup and the port inside the pod.
+    /// Value of the map of guards, whose key is a pod's cgroup. A pod without an entry is unclassified.
+    #[derive(Debug)]
+    pub struct GuardEntry: 24 bytes {
+        /// Identity of the pod's own processes.
+        0 => function: Identity,
+        /// Namespace of the pod.
+        4 => namespace: NameDigest,
+        /// Kind of the guard.
+        20 => flags: GuardFlags,
+    }
+}
+
+record! {
+    /// Key of the map of ports with [`PortFlags`].
     #[derive(Debug, PartialOrd, Ord)]
-    pub struct GuardKey: 16 bytes {
-        /// The inode number of the pod's cgroup v2 directory.
-        0 => cgroup: u64,
+    pub struct PortKey: 16 bytes {
+        /// Inode number of the pod's cgroup v2 directory.
+        0 => pod: u64,
+        /// Listening port in host byte order, widened so that the key has no padding.
+        8 => port: u64,
+    }
+}
+
+impl PortKey {
+    /// Returns the key of a pod's port.
+    pub const fn new(pod: u64, port: u16) -> Self {
+        Self { pod, port: port as u64 }
+    }
+}
+
+record! {
+    /// Key of the map of callers with [`RuleFlags`]. A caller has the flags of all rules that match it.
+    #[derive(Debug, PartialOrd, Ord)]
+    pub struct RuleKey: 24 bytes {
+        /// Inode number of the pod's cgroup v2 directory.
+        0 => pod: u64,
+        /// The `namespace`, `name` or `installation` of an [`IdentityEntry`].
+        8 => caller: NameDigest,
+    }
+}
+
+record! {
+    /// Key of the map of denials. It holds nothing that an unauthenticated caller can choose freely.
+    #[derive(Debug)]
+    pub struct DenialKey: 12 bytes {
+        /// Workload of the guarded pod.
+        0 => function: Identity,
+        /// Workload of the caller; `NONE` without a valid tag.
+        4 => caller: Identity,
         /// Listening port, in host byte order.
         8 => port: u16,
-        /// Padding, which must be zero since it is part of the key.
-        10 => reserved_a: u16,
-        /// Padding, which must be zero since it is part of the key.
-        12 => reserved_b: u32,
+        /// `policy::GuardOutcome` as a number.
+        10 => outcome: u16,
     }
 }
 
 record! {
-    /// Value of the map of guarded ports.
+    /// Value of the map of denials.
     #[derive(Debug)]
-    pub struct GuardEntry: 12 bytes {
-        /// The guarded function's workload.
-        0 => function: Identity,
-        /// Namespace of the guarded function.
-        4 => namespace: NamespaceId,
-        /// Restrictions on the port's callers.
-        8 => flags: GuardFlags,
+    pub struct DenialEntry: 32 bytes {
+        /// Dropped SYNs, including retransmissions.
+        0 => count: u64,
+        /// Time of the latest one, in nanoseconds of `CLOCK_MONOTONIC`.
+        8 => at: u64,
+        /// Source address of the latest one.
+        16 => source: SourceAddress,
     }
 }
 
-record! {
-    /// Key of the set of callers that a private function excludes.
-    #[derive(Debug, PartialOrd, Ord)]
-    pub struct ExclusionKey: 8 bytes {
-        /// Workload of the private function.
-        0 => function: Identity,
-        /// Workload that must not connect to the function.
-        4 => caller: Identity,
-    }
+/// Indexes into the array of settings.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KernelSetting {
+    /// Time until which unclassified pods admit only the node, in nanoseconds of `CLOCK_MONOTONIC`.
+    HoldUntil = 0,
+    /// Enables the log of dropped connections, unless it is zero.
+    Logging = 1,
 }
 
 record! {
-    /// Key of the map of addresses that sent forged tags: 16 bytes in network order, IPv4 as `::ffff:a.b.c.d`.
+    /// The source address of a packet: 16 bytes in network order, IPv4 as `::ffff:a.b.c.d`.
     #[derive(Debug, PartialOrd, Ord)]
     pub struct SourceAddress: 16 bytes {
         /// Bytes 0 to 3 of the address.
@@ -310,7 +386,7 @@ record! {
     pub struct Arrivals: 24 bytes {
         /// Connections that the guard lets through, other than visits.
         0 => calls: u64,
-        /// Packets of the node's own processes, such as the kubelet's probes: connections and data.
+        /// Connections and data of scrapes and of the node's own processes, such as the kubelet's probes.
         8 => visits: u64,
         /// Other data, such as answers on connections that the pod has opened.
         16 => data: u64,
@@ -318,13 +394,15 @@ record! {
 }
 
 record! {
-    /// Key of the map of connections from the node's own processes.
+    /// Identifies a connection to a pod.
     #[derive(Debug)]
-    pub struct VisitKey: 20 bytes {
+    pub struct ConnectionKey: 32 bytes {
+        /// Inode number of the pod's cgroup v2 directory.
+        0 => pod: u64,
         /// Source address of the connection.
-        0 => source: SourceAddress,
-        /// The first word of the TCP header: source and destination port.
-        16 => ports: u32,
+        8 => source: SourceAddress,
+        /// The first word of the TCP header, which has both ports, widened so that the key has no padding.
+        24 => ports: u64,
     }
 }
 
@@ -348,7 +426,7 @@ impl Counter {
 }
 
 /// The version of the maps' layout. An agent reuses the maps of an earlier one only if they have the same version.
-pub const MAPS_VERSION: u32 = 1;
+pub const MAPS_VERSION: u32 = 2;
 
 /// The names of the programs in the object file.
 pub mod program_names {
@@ -372,10 +450,18 @@ pub mod map_names {
     pub const CGROUPS: &str = "CGROUPS";
     /// [`super::Identity`] to [`super::IdentityEntry`].
     pub const KNOWN: &str = "KNOWN";
-    /// [`super::GuardKey`] to [`super::GuardEntry`].
+    /// Inode number of a pod's cgroup to [`super::GuardEntry`].
     pub const GUARDS: &str = "GUARDS";
-    /// The set of [`super::ExclusionKey`].
-    pub const EXCLUSIONS: &str = "EXCLUSIONS";
+    /// [`super::PortKey`] to [`super::PortFlags`].
+    pub const PORTS: &str = "PORTS";
+    /// [`super::RuleKey`] to [`super::RuleFlags`].
+    pub const RULES: &str = "RULES";
+    /// [`super::KernelSetting`] to a `u64`.
+    pub const SETTINGS: &str = "SETTINGS";
+    /// [`super::DenialKey`] to [`super::DenialEntry`]; evicts the least recently used entry.
+    pub const DENIALS: &str = "DENIALS";
+    /// The set of [`super::ConnectionKey`] whose SYN passed a guard; evicts the least recently used entry.
+    pub const ADMITTED: &str = "ADMITTED";
     /// One [`super::TagKeys`] with the key 0. A hash map replaces its elements atomically; an array does not.
     pub const KEYS: &str = "KEYS";
     /// [`super::SocketTag`] of a socket.
@@ -390,21 +476,31 @@ pub mod map_names {
     pub const FROZEN: &str = "FROZEN";
     /// A ring buffer of inode numbers: cgroups of frozen pods with an arrival.
     pub const THAWS: &str = "THAWS";
+    /// [`super::ConnectionKey`] of a visit to 1 if it is a scrape, and to 0 if it comes from the node.
+    pub const VISITS: &str = "VISITS";
 }
 
 /// Maximum number of cgroups with an identity: the pods of a node, and some at other levels.
 pub const CGROUPS_MAX: u32 = 8192;
 /// Maximum number of known workloads in the cluster.
 pub const KNOWN_MAX: u32 = 65_536;
-/// Maximum number of guarded ports on a node.
-pub const GUARDS_MAX: u32 = 16_384;
-/// Maximum number of pairs of a function and an excluded caller on a node.
-pub const EXCLUSIONS_MAX: u32 = 65_536;
+/// Maximum number of classified pods on a node; a kubelet runs 110 by default.
+pub const GUARDS_MAX: u32 = 2048;
+/// One pod's share of the map of ports.
+pub const PORTS_PER_POD: u32 = 32;
+/// One pod's share of the map of rules.
+pub const RULES_PER_POD: u32 = 128;
+/// Maximum number of tracked combinations of function, caller, port and outcome.
+pub const DENIALS_MAX: u32 = 4096;
+/// Maximum number of tracked connections to guarded ports. An entry is needed only during the handshake.
+pub const ADMITTED_MAX: u32 = 32_768;
+/// Maximum number of dropped connections that a node logs per second.
+pub const LOG_LINES_PER_SECOND: u64 = 10;
 /// Maximum number of tracked addresses that sent forged tags.
 pub const FORGERS_MAX: u32 = 1024;
 /// Maximum number of freezable pods on a node.
 pub const FREEZABLE_MAX: u32 = 1024;
-/// Maximum number of tracked connections from the node's own processes to freezable pods.
+/// Maximum number of tracked visits to freezable pods.
 pub const VISITS_MAX: u32 = 8192;
 /// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the counters.
 pub const THAWS_BYTES: u32 = 4096;
@@ -433,7 +529,7 @@ mod tests {
 
     #[test]
     fn zeroed_memory_grants_nothing() {
-        let reply = CallerReply::from_bytes(&[0; 16]);
+        let reply = CallerReply::from_bytes(&[0; 76]);
         assert_eq!(reply.identity, Identity::NONE);
         assert_eq!(Verdict::from_u32(reply.verdict), Some(Verdict::Untagged));
         let keys = TagKeys::from_bytes(&[0; 56]);
@@ -457,13 +553,18 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn record_layout_is_stable() {
-        let reply = CallerReply {
-            identity: Identity(0xAABB_CCDD),
-            verdict: Verdict::Known.as_u32(),
-            namespace: NamespaceId(7),
+        let digest = |a| NameDigest { a, ..NameDigest::NONE };
+        let entry = IdentityEntry {
+            namespace: digest(6),
+            name: digest(7),
+            workload: digest(8),
+            installation: digest(9),
             flags: IdentityFlags::GATEWAY.with(IdentityFlags::UNTRUSTED),
         };
-        let bytes = [0xDD, 0xCC, 0xBB, 0xAA, 1, 0, 0, 0, 7, 0, 0, 0, 5, 0, 0, 0];
+        let reply = CallerReply { identity: Identity(0xAABB_CCDD), verdict: Verdict::Known.as_u32(), entry };
+        let mut bytes = [0; 76];
+        bytes[..5].copy_from_slice(&[0xDD, 0xCC, 0xBB, 0xAA, 1]);
+        [bytes[8], bytes[24], bytes[40], bytes[56], bytes[72]] = [6, 7, 8, 9, 5];
         assert_eq!(reply.to_bytes(), bytes);
         assert_eq!(CallerReply::from_bytes(&bytes), reply);
     }

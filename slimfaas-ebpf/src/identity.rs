@@ -1,11 +1,14 @@
-//! Maps names to numbers by a keyed hash: computing the identity of a workload, or finding a name with the same one,
-//! takes the secret salt.
+//! Maps names to numbers, in user space.
 //!
-//! Hashes of 32 bits can collide by chance: among 3,000 workloads with a probability of about 1 in 1,000. The builder
-//! of the policy must detect collisions, also with workloads that are not watched, and mark the entry `CONTESTED`. If
-//! two namespaces collide, it must do so for all of their workloads.
+//! An identity must fit a TCP option, so it has 32 bits and is keyed: finding a name with the identity of another takes
+//! the secret salt. Identities collide by chance, among 3,000 workloads with a probability of about 1 in 1,000. The
+//! builder of the policy must detect that, and never give one identity to two workloads.
+//!
+//! A digest has 128 bits of SHA-256, so a name with the digest of another cannot be found, and no secret is needed.
 
-use crate::contract::{Identity, Key, NamespaceId};
+use ring::digest::{Context, SHA256};
+
+use crate::contract::{Identity, IdentityEntry, Key, NameDigest};
 use crate::siphash::SipHasher;
 
 /// The low 32 bits of SipHash(salt, "namespace/kind/workload"), with the kind as in Kubernetes (`Deployment`). Names
@@ -20,22 +23,49 @@ pub fn identity_of(salt: Key, namespace: &str, kind: &str, workload: &str) -> Id
     identity_from_hash(hasher.finish())
 }
 
-/// The low 32 bits of SipHash(salt, "namespace"); the reserved 0 becomes 1. No workload has this text, which has no
-/// slash.
-pub fn namespace_of(salt: Key, namespace: &str) -> NamespaceId {
-    let mut hasher = SipHasher::new(salt);
-    hasher.write(namespace.as_bytes());
-    namespace_from_hash(hasher.finish())
+/// Returns the digest of a namespace.
+pub fn namespace_digest(namespace: &str) -> NameDigest {
+    digest(&["namespace", namespace])
+}
+
+/// Returns the digest that workloads of all kinds with this name share.
+pub fn name_digest(namespace: &str, name: &str) -> NameDigest {
+    digest(&["name", namespace, name])
+}
+
+/// Returns the digest of one workload.
+pub fn workload_digest(namespace: &str, kind: &str, name: &str) -> NameDigest {
+    digest(&["workload", namespace, kind, name])
+}
+
+/// Returns the digest of the installation whose gateways run as this ServiceAccount.
+pub fn installation_digest(namespace: &str, service_account: &str) -> NameDigest {
+    digest(&["installation", namespace, service_account])
+}
+
+/// Returns the entry of a workload without flags or an installation.
+pub fn entry_of(namespace: &str, kind: &str, name: &str) -> IdentityEntry {
+    IdentityEntry {
+        namespace: namespace_digest(namespace),
+        name: name_digest(namespace, name),
+        workload: workload_digest(namespace, kind, name),
+        ..IdentityEntry::default()
+    }
+}
+
+/// Hashes each part after its length, since the kind and name in an owner reference can be any text.
+fn digest(parts: &[&str]) -> NameDigest {
+    let mut context = Context::new(&SHA256);
+    for part in parts {
+        context.update(&(part.len() as u64).to_be_bytes());
+        context.update(part.as_bytes());
+    }
+    NameDigest::from_bytes(context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
 const fn identity_from_hash(hash: u64) -> Identity {
     let low = hash as u32;
     Identity(if low <= Identity::NODE.0 { low + 2 } else { low })
-}
-
-const fn namespace_from_hash(hash: u64) -> NamespaceId {
-    let low = hash as u32;
-    NamespaceId(if low == NamespaceId::NONE.0 { 1 } else { low })
 }
 
 #[cfg(test)]
@@ -63,9 +93,6 @@ mod tests {
         for (hash, identity) in table {
             assert_eq!(identity_from_hash(hash), Identity(identity), "{hash:#x}");
         }
-        assert_eq!(namespace_from_hash(0xFFFF_FFFF_0000_0000), NamespaceId(1));
-        assert_eq!(namespace_from_hash(0xFFFF_FFFF_0000_0001), NamespaceId(1));
-        assert_eq!(namespace_from_hash(7), NamespaceId(7));
     }
 
     /// Computed with another implementation of SipHash-2-4, for the salt 0, 1, …, 15.
@@ -73,7 +100,15 @@ mod tests {
     fn identities_are_stable() {
         let salt = Key::from_secret(core::array::from_fn(|i| i as u8));
         assert_eq!(identity_of(salt, "default", "Deployment", "fibonacci1"), Identity(0x6D3D_DF1E));
-        assert_eq!(namespace_of(salt, "default"), NamespaceId(0xEB0E_F6A7));
+    }
+
+    #[test]
+    fn digests_are_stable_and_unambiguous() {
+        let digest = u128::from_be_bytes(namespace_digest("default").to_bytes());
+        assert_eq!(digest, 0x8C9E_166D_8CF1_EE87_1653_505E_2446_8B84);
+        assert_ne!(name_digest("a", "b"), installation_digest("a", "b"));
+        assert_ne!(name_digest("a", "bc"), name_digest("ab", "c"));
+        assert_ne!(workload_digest("a", "b/c", "d"), workload_digest("a", "b", "c/d"));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 #![deny(missing_docs)]
 
 pub mod contract;
+#[cfg(not(target_arch = "bpf"))]
 pub mod identity;
 pub mod policy;
 mod record;

@@ -1,8 +1,12 @@
 //! Decides which callers are trusted, and which may connect to a guarded port. Pure: the eBPF programs look up the
 //! arguments and apply the results.
+//!
+//! Optional entries are references: the compiler may read the uninitialized payload of a `None`, which older verifiers
+//! reject.
 
 use crate::contract::{
-    CallerReply, ExclusionKey, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, NamespaceId, Verdict,
+    CallerReply, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, LOG_LINES_PER_SECOND, NameDigest,
+    PortFlags, RuleFlags, Verdict,
 };
 use crate::tag::TagCheck;
 
@@ -10,7 +14,7 @@ const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
 
-/// Whether a segment with these TCP flags opens a connection. Only such segments are guarded.
+/// Whether a segment with these TCP flags opens a connection.
 #[inline(always)]
 pub const fn opens_connection(tcp_flags: u8) -> bool {
     tcp_flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN
@@ -21,19 +25,50 @@ pub const fn opens_connection(tcp_flags: u8) -> bool {
 pub enum Arrival {
     /// A caller opens a connection.
     Call,
-    /// One of the node's own processes connects or sends.
+    /// A scraper or one of the node's own processes connects or sends.
     Visit,
     /// Data on another connection, or of another protocol.
     Data,
 }
 
+/// The sender of a SYN, as seen from the pod that receives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SynSender<'a> {
+    /// Result of checking the SYN's tag.
+    pub check: TagCheck,
+    /// The sender's entry in the map of known workloads.
+    pub entry: Option<&'a IdentityEntry>,
+    /// Result of [`matching_rules`] for that entry.
+    pub rules: RuleFlags,
+    /// Whether the SYN arrived on the loopback interface.
+    pub is_loopback: bool,
+}
+
+impl SynSender<'_> {
+    /// Returns whether the sender is a process of a node, outside of all pods.
+    #[inline(always)]
+    pub fn is_node(&self) -> bool {
+        self.check == TagCheck::Valid(Identity::NODE)
+    }
+
+    #[inline(always)]
+    const fn scrapes(&self, port: PortFlags) -> bool {
+        self.rules.has(RuleFlags::MONITOR) && port.has(PortFlags::SCRAPE)
+    }
+}
+
+/// Combines a pod's rules for a workload. `rule` looks up the pod's rule for one digest.
+#[inline(always)]
+pub fn matching_rules(entry: &IdentityEntry, rule: impl Fn(NameDigest) -> RuleFlags) -> RuleFlags {
+    rule(entry.namespace).with(rule(entry.name)).with(rule(entry.installation))
+}
+
 /// Classifies a SYN that the guard allows.
 #[inline(always)]
-pub const fn arrival_of_connection(check: TagCheck) -> Arrival {
-    match check {
-        TagCheck::Valid(identity) if identity.0 == Identity::NODE.0 => Arrival::Visit,
-        _ => Arrival::Call,
-    }
+pub fn arrival_of_connection(sender: &SynSender<'_>, port: PortFlags) -> Arrival {
+    // A gateway makes calls even if it runs in a namespace of monitors.
+    let is_scrape = sender.scrapes(port) && !sender.rules.has(RuleFlags::GATEWAY);
+    if sender.is_node() || is_scrape || port.has(PortFlags::NO_CALLS) { Arrival::Visit } else { Arrival::Call }
 }
 
 /// The identity to look up in the map of known workloads, if any.
@@ -47,7 +82,7 @@ pub const fn identity_to_look_up(check: TagCheck) -> Option<Identity> {
 
 /// Classifies a caller by its tag and its `entry` in the map of known workloads.
 #[inline(always)]
-pub const fn decide_verdict(check: TagCheck, entry: Option<IdentityEntry>) -> Verdict {
+pub const fn decide_verdict(check: TagCheck, entry: Option<&IdentityEntry>) -> Verdict {
     match check {
         TagCheck::Untagged => Verdict::Untagged,
         TagCheck::Forged(_) => Verdict::Forged,
@@ -60,69 +95,71 @@ pub const fn decide_verdict(check: TagCheck, entry: Option<IdentityEntry>) -> Ve
 
 /// The reply to the gateway. It contains data of the entry only if the caller is `Known`.
 #[inline(always)]
-pub const fn answer_caller(check: TagCheck, entry: Option<IdentityEntry>) -> CallerReply {
+pub fn answer_caller(check: TagCheck, entry: Option<&IdentityEntry>) -> CallerReply {
     let identity = match check {
         TagCheck::Untagged => Identity::NONE,
         TagCheck::Valid(identity) | TagCheck::Forged(identity) => identity,
     };
     let verdict = decide_verdict(check, entry).as_u32();
-    match trusted_entry(check, entry) {
-        Some(entry) => CallerReply { identity, verdict, namespace: entry.namespace, flags: entry.flags },
-        None => CallerReply { identity, verdict, namespace: NamespaceId::NONE, flags: IdentityFlags(0) },
-    }
+    CallerReply { identity, verdict, entry: trusted_entry(check, entry).copied().unwrap_or_default() }
 }
 
-/// The entry, if the tag is valid and the identity is unique.
+/// The entry, if the tag is valid and names a workload.
 #[inline(always)]
-const fn trusted_entry(check: TagCheck, entry: Option<IdentityEntry>) -> Option<IdentityEntry> {
-    match (identity_to_look_up(check), entry) {
-        (Some(_), Some(entry)) if !entry.flags.has(IdentityFlags::CONTESTED) => Some(entry),
-        _ => None,
-    }
+const fn trusted_entry(check: TagCheck, entry: Option<&IdentityEntry>) -> Option<&IdentityEntry> {
+    if identity_to_look_up(check).is_some() { entry } else { None }
 }
 
 #[inline(always)]
-const fn same_namespace(a: NamespaceId, b: NamespaceId) -> bool {
-    a.0 != NamespaceId::NONE.0 && a.0 == b.0
+fn same_namespace(a: NameDigest, b: NameDigest) -> bool {
+    a == b && a != NameDigest::NONE
 }
 
 /// Reason for allowing or dropping a connection to a guarded port. The number is the index of its counter.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GuardOutcome {
-    /// The caller is a gateway.
+    /// The caller is a gateway with authority over the pod, or a peer on the peer port.
     Gateway = 0,
-    /// An agent connects to the gateway's peer port.
-    Agent = 1,
     /// The caller is a workload in the function's namespace.
-    Neighbour = 2,
+    Neighbour = 1,
     /// The caller is a process outside of all pods, such as the kubelet.
-    Node = 3,
+    Node = 2,
+    /// The connection is within the pod.
+    SamePod = 3,
+    /// The function allows the caller's workload or namespace.
+    Allowed = 4,
+    /// A monitor connects to a scrape port.
+    Monitor = 5,
     /// The SYN has no tag.
-    Untagged = 4,
+    Untagged = 6,
     /// The tag is malformed or has an invalid MAC.
-    Forged = 5,
-    /// A valid tag of an unknown or contested workload.
-    Foreign = 6,
+    Forged = 7,
+    /// A valid tag of an unknown workload.
+    Foreign = 8,
     /// The caller is a workload in another namespace.
-    OtherNamespace = 7,
-    /// The caller is in the function's namespace, but untrusted.
-    Untrusted = 8,
+    OtherNamespace = 9,
+    /// The caller would have access, but is untrusted.
+    Untrusted = 10,
     /// The function excludes this workload.
-    Excluded = 9,
-    /// The caller of the peer port is neither a gateway nor an agent.
-    NotAPeer = 10,
-    /// The port admits only gateways, and the caller is another known workload.
-    NotAGateway = 11,
+    Excluded = 11,
+    /// The caller of the peer port is not a gateway of the same installation.
+    NotAPeer = 12,
+    /// The pod admits only gateways, and the caller is another known workload.
+    NotAGateway = 13,
+    /// The agent has not classified the pod yet.
+    Unclassified = 14,
 }
 
 impl GuardOutcome {
     /// All outcomes, in the order of their counters.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 15] = [
         Self::Gateway,
-        Self::Agent,
         Self::Neighbour,
         Self::Node,
+        Self::SamePod,
+        Self::Allowed,
+        Self::Monitor,
         Self::Untagged,
         Self::Forged,
         Self::Foreign,
@@ -131,31 +168,24 @@ impl GuardOutcome {
         Self::Excluded,
         Self::NotAPeer,
         Self::NotAGateway,
+        Self::Unclassified,
     ];
 
     /// Returns whether the SYN passes; otherwise it is dropped.
     #[inline(always)]
     pub const fn allows(self) -> bool {
-        match self {
-            Self::Gateway | Self::Agent | Self::Neighbour | Self::Node => true,
-            Self::Untagged
-            | Self::Forged
-            | Self::Foreign
-            | Self::OtherNamespace
-            | Self::Untrusted
-            | Self::Excluded
-            | Self::NotAPeer
-            | Self::NotAGateway => false,
-        }
+        matches!(self, Self::Gateway | Self::Neighbour | Self::Node | Self::SamePod | Self::Allowed | Self::Monitor)
     }
 
     /// The label in metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Gateway => "gateway",
-            Self::Agent => "agent",
             Self::Neighbour => "neighbour",
             Self::Node => "node",
+            Self::SamePod => "same_pod",
+            Self::Allowed => "allowed",
+            Self::Monitor => "monitor",
             Self::Untagged => "untagged",
             Self::Forged => "forged",
             Self::Foreign => "foreign",
@@ -164,62 +194,73 @@ impl GuardOutcome {
             Self::Excluded => "excluded",
             Self::NotAPeer => "not_a_peer",
             Self::NotAGateway => "not_a_gateway",
+            Self::Unclassified => "unclassified",
         }
     }
 }
 
-/// The key to look up in the map of exclusions.
+/// Returns whether [`decide_guard`] applies to a port of a classified pod; otherwise the port is open to all.
 #[inline(always)]
-pub const fn exclusion_key(guard: GuardEntry, caller: Identity) -> ExclusionKey {
-    ExclusionKey { function: guard.function, caller }
+pub const fn is_guarded(guard: GuardFlags, port: PortFlags) -> bool {
+    port.has(PortFlags::PEER) || !(guard.has(GuardFlags::OPEN) || port.has(PortFlags::OPEN))
 }
 
-/// Decides whether a SYN may reach a guarded port.
-///
-/// `entry` is the caller's entry in the map of known workloads; `excluded` says whether [`exclusion_key`] is in the
-/// map of exclusions.
+/// Decides whether a SYN may reach a guarded port. An unclassified pod has no `guard`.
 #[inline(always)]
-pub const fn decide_guard(
-    check: TagCheck,
-    entry: Option<IdentityEntry>,
-    guard: GuardEntry,
-    excluded: bool,
-) -> GuardOutcome {
-    let identity = match check {
+pub fn decide_guard(sender: &SynSender<'_>, guard: Option<&GuardEntry>, port: PortFlags) -> GuardOutcome {
+    if sender.is_node() && !port.has(PortFlags::PEER) {
+        return GuardOutcome::Node;
+    }
+    let Some(guard) = guard else { return GuardOutcome::Unclassified };
+    let identity = match sender.check {
         TagCheck::Untagged => return GuardOutcome::Untagged,
         TagCheck::Forged(_) => return GuardOutcome::Forged,
         TagCheck::Valid(identity) => identity,
     };
-    let entry = trusted_entry(check, entry);
-    if guard.flags.has(GuardFlags::PEER_PORT) {
-        return decide_peer_port(entry);
+    // Neither suffices alone: replicas share the identity, and pods in the host's network share the interface.
+    if sender.is_loopback && identity == guard.function {
+        return GuardOutcome::SamePod;
     }
-    if identity.0 == Identity::NODE.0 {
-        return GuardOutcome::Node;
-    }
-    let Some(entry) = entry else { return GuardOutcome::Foreign };
-    if entry.flags.has(IdentityFlags::GATEWAY) {
-        GuardOutcome::Gateway
-    } else if guard.flags.has(GuardFlags::GATEWAYS_ONLY) {
-        GuardOutcome::NotAGateway
-    } else if !same_namespace(entry.namespace, guard.namespace) {
-        GuardOutcome::OtherNamespace
-    } else if entry.flags.has(IdentityFlags::UNTRUSTED) {
-        GuardOutcome::Untrusted
-    } else if excluded {
-        GuardOutcome::Excluded
-    } else {
-        GuardOutcome::Neighbour
+    match (trusted_entry(sender.check, sender.entry), port.has(PortFlags::PEER)) {
+        (Some(_), true) if sender.rules.has(RuleFlags::PEER) => GuardOutcome::Gateway,
+        (_, true) => GuardOutcome::NotAPeer,
+        (Some(entry), false) => decide_workload(sender, entry, guard, port),
+        (None, false) => GuardOutcome::Foreign,
     }
 }
 
 #[inline(always)]
-const fn decide_peer_port(entry: Option<IdentityEntry>) -> GuardOutcome {
-    match entry {
-        Some(entry) if entry.flags.has(IdentityFlags::GATEWAY) => GuardOutcome::Gateway,
-        Some(entry) if entry.flags.has(IdentityFlags::AGENT) => GuardOutcome::Agent,
-        _ => GuardOutcome::NotAPeer,
+fn decide_workload(sender: &SynSender<'_>, entry: &IdentityEntry, guard: &GuardEntry, port: PortFlags) -> GuardOutcome {
+    if sender.rules.has(RuleFlags::GATEWAY) {
+        return GuardOutcome::Gateway;
     }
+    let grant = if sender.rules.has(RuleFlags::ALLOWED) {
+        GuardOutcome::Allowed
+    } else if sender.scrapes(port) {
+        GuardOutcome::Monitor
+    } else if guard.flags.has(GuardFlags::GATEWAYS_ONLY) {
+        return GuardOutcome::NotAGateway;
+    } else if same_namespace(entry.namespace, guard.namespace) {
+        GuardOutcome::Neighbour
+    } else {
+        return GuardOutcome::OtherNamespace;
+    };
+    if entry.flags.has(IdentityFlags::UNTRUSTED) {
+        GuardOutcome::Untrusted
+    } else if sender.rules.has(RuleFlags::EXCLUDED) {
+        GuardOutcome::Excluded
+    } else {
+        grant
+    }
+}
+
+/// Limits the log to [`LOG_LINES_PER_SECOND`] with bursts of as many, by the generic cell rate algorithm. Returns the
+/// next value of `due` if a line may be written. Times are in nanoseconds.
+#[inline(always)]
+pub fn admit_log_line(due: u64, now: u64) -> Option<u64> {
+    const SECOND: u64 = 1_000_000_000;
+    let next = due.max(now) + SECOND / LOG_LINES_PER_SECOND;
+    (next <= now + SECOND).then_some(next)
 }
 
 #[cfg(test)]

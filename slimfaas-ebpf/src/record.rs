@@ -98,4 +98,23 @@ macro_rules! word {
     };
 }
 
-pub(crate) use {record, word};
+/// Declares a `word!` that is a set of bits.
+macro_rules! flags {
+    ($(#[$attribute:meta])* pub struct $name:ident;) => {
+        $crate::record::word! { $(#[$attribute])* pub struct $name; }
+
+        impl $name {
+            /// Returns whether all of `flags` are set.
+            pub const fn has(self, flags: Self) -> bool {
+                self.0 & flags.0 == flags.0
+            }
+
+            /// Returns the union with `flags`.
+            pub const fn with(self, flags: Self) -> Self {
+                Self(self.0 | flags.0)
+            }
+        }
+    };
+}
+
+pub(crate) use {flags, record, word};

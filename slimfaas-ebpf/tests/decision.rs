@@ -1,13 +1,15 @@
 //! Compares the guard's decision with a simple model, for a million malicious and ordinary packets. The functions
 //! under test are those that the eBPF programs call.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use slimfaas_ebpf::contract::{
-    ExclusionKey, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NamespaceId, OPTIONS_ROOM,
-    TagKeys,
+    GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NameDigest, OPTIONS_ROOM, PortFlags,
+    RuleFlags, TagKeys,
 };
-use slimfaas_ebpf::policy::{decide_guard, exclusion_key, identity_to_look_up, opens_connection};
+use slimfaas_ebpf::policy::{
+    SynSender, decide_guard, identity_to_look_up, is_guarded, matching_rules, opens_connection,
+};
 use slimfaas_ebpf::segment::read_segment;
 use slimfaas_ebpf::siphash::SipHasher;
 use slimfaas_ebpf::tag::{Tag, TagCheck, TagOption, find, verify};
@@ -43,25 +45,33 @@ impl Rng {
 /// The contents of the eBPF maps.
 struct Maps {
     known: BTreeMap<Identity, IdentityEntry>,
-    exclusions: BTreeSet<ExclusionKey>,
+    rules: BTreeMap<NameDigest, RuleFlags>,
+    port: PortFlags,
+    is_loopback: bool,
     guard: GuardEntry,
     keys: TagKeys,
 }
 
 fn maps(rng: &mut Rng) -> Maps {
     let identity = |rng: &mut Rng| Identity(rng.below(6) as u32);
+    let digest = |rng: &mut Rng, a| NameDigest { a, d: rng.below(3) as u32, ..NameDigest::NONE };
     let entry = |rng: &mut Rng| IdentityEntry {
-        namespace: NamespaceId(rng.below(3) as u32),
+        namespace: digest(rng, 0),
+        name: digest(rng, 1),
+        workload: digest(rng, 2),
+        installation: digest(rng, 3),
         flags: IdentityFlags(if rng.one_in(2) { 0 } else { rng.below(16) as u32 }),
     };
     let function = identity(rng);
     Maps {
         known: (0..rng.below(6)).map(|_| (identity(rng), entry(rng))).collect(),
-        exclusions: (0..rng.below(3)).map(|_| ExclusionKey { function, caller: identity(rng) }).collect(),
+        rules: (0..4).map(|kind| (digest(rng, kind), RuleFlags(1 << rng.below(5)))).collect(),
+        port: PortFlags(if rng.one_in(3) { rng.below(16) as u32 } else { 0 }),
+        is_loopback: rng.one_in(4),
         guard: GuardEntry {
             function,
-            namespace: NamespaceId(rng.below(3) as u32),
-            flags: GuardFlags(if rng.one_in(3) { rng.below(4) as u32 } else { 0 }),
+            namespace: digest(rng, 0),
+            flags: GuardFlags(if rng.one_in(5) { rng.below(4) as u32 } else { 0 }),
         },
         keys: TagKeys {
             current: key(0),
@@ -150,8 +160,12 @@ fn packet(rng: &mut Rng) -> Vec<u8> {
     packet
 }
 
-/// Returns whether the packet passes, using the same steps as the eBPF guard program.
+/// Returns whether the packet passes, using the same steps as the eBPF guard program. Segments other than SYNs
+/// are taken to belong to an admitted connection.
 fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
+    if !is_guarded(maps.guard.flags, maps.port) {
+        return true;
+    }
     let byte = |at: u32| packet.get(at as usize).copied();
     let word = |at: u32| {
         let bytes = packet.get(at as usize..at as usize + 4)?;
@@ -171,14 +185,19 @@ fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
         _ => TagOption::Nothing,
     };
     let check = verify(found, segment.sequence, &maps.keys);
-    let entry = identity_to_look_up(check).and_then(|identity| maps.known.get(&identity)).copied();
-    let excluded =
-        identity_to_look_up(check).is_some_and(|caller| maps.exclusions.contains(&exclusion_key(maps.guard, caller)));
-    decide_guard(check, entry, maps.guard, excluded).allows()
+    let entry = identity_to_look_up(check).and_then(|identity| maps.known.get(&identity));
+    let rule = |caller| maps.rules.get(&caller).copied().unwrap_or_default();
+    let rules = entry.map_or(RuleFlags(0), |entry| matching_rules(entry, rule));
+    decide_guard(&SynSender { check, entry, rules, is_loopback: maps.is_loopback }, Some(&maps.guard), maps.port)
+        .allows()
 }
 
 /// Returns whether the packet passes according to the documentation.
 fn model_passes(packet: &[u8], maps: &Maps) -> bool {
+    let (flags, port) = (maps.guard.flags.0, maps.port.0);
+    if port & 8 == 0 && (flags | port) & 1 != 0 {
+        return true;
+    }
     let Some(tcp) = model_tcp(packet) else { return false };
     if tcp[13] & 0b1_0110 != 0b10 {
         return true;
@@ -186,15 +205,18 @@ fn model_passes(packet: &[u8], maps: &Maps) -> bool {
     let header = tcp.get(20..usize::from(tcp[12] >> 4) * 4).unwrap_or_default();
     let sequence: [u8; 4] = tcp[4..8].try_into().expect("four bytes");
     let Some(identity) = model_identity(header, sequence, &maps.keys) else { return false };
-    let flags = maps.guard.flags.0;
-    let workload = maps.known.get(&identity).filter(|entry| identity.0 > 1 && entry.flags.0 & 8 == 0);
-    let has = |bit: u32| workload.is_some_and(|entry| entry.flags.0 & bit != 0);
-    if flags & 1 != 0 {
-        return has(1) || has(2);
+    let workload = maps.known.get(&identity).filter(|_| identity.0 > 1);
+    let names =
+        |caller| workload.is_some_and(|entry| [entry.namespace, entry.name, entry.installation].contains(caller));
+    let has = |bit: u32| maps.rules.iter().any(|(caller, rule)| names(caller) && rule.0 & bit != 0);
+    let is_own = maps.is_loopback && identity == maps.guard.function;
+    if port & 8 != 0 {
+        return is_own || has(2);
     }
-    let excluded = maps.exclusions.iter().any(|key| key.function == maps.guard.function && key.caller == identity);
-    let same = workload.is_some_and(|entry| entry.namespace.0 != 0 && entry.namespace == maps.guard.namespace);
-    identity.0 == 1 || has(1) || (flags & 2 == 0 && same && !has(4) && !excluded)
+    let same = workload.is_some_and(|entry| entry.namespace.d != 0 && entry.namespace == maps.guard.namespace);
+    let is_granted = has(4) || (has(8) && port & 2 != 0) || (flags & 2 == 0 && same);
+    let is_trusted = workload.is_some_and(|entry| entry.flags.0 & 4 == 0);
+    is_own || identity.0 == 1 || has(1) || (is_granted && is_trusted && !has(16))
 }
 
 /// Returns the TCP header and payload.
@@ -264,7 +286,8 @@ fn decides_like_the_model() {
         let expected = model_passes(&packet, &state);
         assert_eq!(programs_pass(&packet, &state), expected, "seed {SEED:#x} case {case}: {packet:02x?}");
         passed += u32::from(expected);
-        opened += u32::from(model_tcp(&packet).is_some_and(|tcp| tcp[13] & 0b1_0110 == 0b10) && expected);
+        let is_admitted = expected && is_guarded(state.guard.flags, state.port);
+        opened += u32::from(model_tcp(&packet).is_some_and(|tcp| tcp[13] & 0b1_0110 == 0b10) && is_admitted);
     }
     // Both results must occur often enough.
     assert!(opened > CASES / 50 && passed < CASES / 2, "{opened} SYNs and {passed} of all passed");

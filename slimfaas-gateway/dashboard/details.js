@@ -38,6 +38,8 @@ export function showDetails(context, one, view, back) {
     section("replicas", "Replicas", `${one.NumberReady} of ${one.NumberRequested} ready`, replicas(one)),
     section("start", "Last cold start", start && startNote(start), start && waterfall(start)),
     section("queue", "Queue", one.Queue?.Paused && "paused", one.Queue && queue(context, one)),
+    section("protection", "Protection", "", protection(history.value?.Protection)),
+    section("denied", "Denied callers", "", denied(history.value?.Denied)),
     section("why", "What happened", "", events(history)),
     section("traffic", "Traffic", `${rate(one.RequestsPerSecond)} requests/s`, traffic(context, one)),
     section("settings", "Settings", "", settings(one)));
@@ -72,6 +74,11 @@ function queue(context, one) {
   return make("p", make("a.link", { href: context.href(["queues", one.Namespace, one.Name]) }, parts.join(", ")),
     isKnown(OldestSeconds) && ` · oldest: ${age(OldestSeconds)}`, ` · ${bytes(Bytes)}`);
 }
+
+const protection = (status) => status && make(status.State === "Unprotected" ? "p.problem" : "p", status.Message);
+
+const denied = (callers) => (callers?.length ? plainTable("Denied callers", callers.map(({ Caller, Reason, Count, At }) =>
+  [`${Caller} ${Reason}`, make("code", Caller), [Reason, make("small", `${plural(Count, "attempt")}, last at ${time(At)}`)]])) : null);
 
 function events({ value, error }) {
   if (error) return make("p.error", `The history could not be loaded: ${error.message}`);

@@ -18,15 +18,17 @@ export const hasToken = () => sessionStorage.getItem(STORED) !== null;
 export class SignInRequired extends Error {}
 
 /**
- * Sends a request to the gateway, and throws its reason on a rejection. With `isCall`, the path belongs to a
- * function, and every response is returned.
+ * Sends a request to the gateway, and throws its reason on a rejection. With `callee`, the gateway accepts only a call
+ * of that function, and every response is returned. Redirects are never followed: they would carry the token.
  */
-export async function request(path, { isCall, ...options } = {}) {
+export async function request(path, { callee, ...options } = {}) {
   const token = sessionStorage.getItem(STORED);
   // Cross-origin pages cannot send `SlimFaas-Dashboard`.
-  const headers = { "SlimFaas-Dashboard": "1", ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
-  const response = await fetch(path, { ...options, headers, cache: "no-store" });
-  if (isCall) return response;
+  const scope = callee ? `function=${callee}` : "1";
+  const headers = { ...options.headers, "SlimFaas-Dashboard": scope, ...(token && { Authorization: `Bearer ${token}` }) };
+  const response = await fetch(path, { cache: "no-store", ...options, headers, redirect: "manual" });
+  if (callee) return response;
+  if (response.type === "opaqueredirect") throw new Error("The request was redirected. Reload the page to sign in.");
   if (response.status === 401) throw new SignInRequired("The token is missing or not valid.");
   if (!response.ok) throw Object.assign(new Error(await reason(response)), { status: response.status });
   return response;

@@ -4,7 +4,9 @@
 //! module and `router`. `token` authenticates operators, and `dashboard` guards the dashboard's port.
 
 mod access;
+mod agents;
 mod assets;
+mod credentials;
 pub(crate) mod dashboard;
 pub(crate) mod dead_letters;
 mod debug;
@@ -30,6 +32,7 @@ use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::readiness::Readiness;
+use slimfaas_scaler::WakeHandle;
 use slimfaas_scaler::scraper::reader::SampleReader;
 use slimfaas_store::bodies::Bodies;
 use slimfaas_store::{Store, StoreAdmin};
@@ -65,8 +68,8 @@ pub(crate) struct Api {
     pub metrics: Arc<Metrics>,
     pub scrapes: BlockingWork,
     pub reads: BlockingWork,
-    /// Checks whether the kernel identifies callers on this node; `None`: identities are not configured.
-    pub kernel_identifies_callers: Option<fn() -> bool>,
+    /// Notifies the scaler of changes that are not calls.
+    pub scaler: WakeHandle,
     /// The replicated store, if this gateway has one.
     pub store: Option<Store>,
     pub store_admin: Option<StoreAdmin>,

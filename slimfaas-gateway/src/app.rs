@@ -1,6 +1,5 @@
 //! The composition root: `build` creates all parts and binds ports, `run` starts the parts and stops them in order.
 
-mod agents;
 mod asynchronous;
 mod backlog;
 mod budgets;
@@ -21,12 +20,13 @@ use std::thread;
 use std::time::Duration;
 
 use futures::FutureExt;
-use slimfaas_config::{Config, Limits};
+use slimfaas_config::{ClusterSource, Config, Limits};
 use slimfaas_proxy::admission::Admission;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::Deliveries;
 use slimfaas_proxy::enqueue::Intake;
 use slimfaas_proxy::pages::Pages;
+use slimfaas_proxy::proxy_warnings::ProxyWarnings;
 use slimfaas_proxy::publish::{Events, EventsError};
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
@@ -34,8 +34,8 @@ use slimfaas_runtime::net;
 use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_runtime::resources::{ProcessResources, fit_allocator};
-use slimfaas_runtime::workers::Workers;
-use slimfaas_scaler::scraper::Scraper;
+use slimfaas_runtime::workers::{RuntimeThread, Workers};
+use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::logs::{self, LogStreamer};
@@ -129,8 +129,8 @@ impl App {
         let wake = WakeHandle::default();
         let bind = |peers| Channel::bind(&config, peers, &table, &metrics, wake.clone());
         let channel = source.peers.as_ref().map(bind).transpose()?;
-        if let (Some(channel), Some(identities)) = (&channel, &source.identities) {
-            channel.serve_agents(identities.table.clone(), Arc::clone(&table), wake.clone());
+        if source.identities.is_some() {
+            metrics.add_identity(&table)?;
         }
         let asynchronous = open_store(&config, &table, channel.as_ref(), &metrics).await?;
         let budgets = asynchronous.as_ref().map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
@@ -141,9 +141,13 @@ impl App {
         let shown = Arc::clone(&history);
         metrics.add_history(move || shown.bytes())?;
         let authority = channel.as_ref().map_or_else(Authority::sole, Channel::authority);
-        let namespace = config.namespace.as_str().into();
-        let (interval, samples) = (config.scrape_interval, budgets.process.samples);
-        let scraper = Scraper::new(Arc::clone(&table), authority.clone(), wake.clone(), namespace, interval, samples);
+        let scraping = ScraperOptions {
+            namespace: config.namespace.as_str().into(),
+            interval: config.scrape_interval,
+            sample_bytes: budgets.process.samples,
+            allows_loopback: config.cluster != ClusterSource::Kubernetes,
+        };
+        let scraper = Scraper::new(Arc::clone(&table), authority.clone(), wake.clone(), scraping);
         let scaler = Scaler::new(
             Arc::clone(&table),
             Arc::clone(&source.cluster),
@@ -155,7 +159,6 @@ impl App {
         let wake: Arc<dyn Wake> = Arc::new(wake);
         let BodyBuffers { memory: body_memory, events, intake } =
             BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), &metrics)?;
-        let kernel_identifies_callers = show_identity(&source, &metrics)?;
         let (tracer, exporter) = exports::open(&config, &metrics, budgets.process.telemetry)?;
         let jobs = jobs::open(&config, &source, asynchronous.as_ref(), &metrics, tracer.as_ref())?;
         let (logs, log_streamer) = logs::channel();
@@ -181,7 +184,7 @@ impl App {
             metrics,
             scrapes: BlockingWork::new(Handle::current(), 1),
             reads: BlockingWork::new(Handle::current(), READS_MAX),
-            kernel_identifies_callers,
+            scaler: scaler.wake_handle(),
             store: asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone()),
             store_admin: asynchronous.as_ref().map(|asynchronous| asynchronous.admin.clone()),
             jobs: jobs.clone(),
@@ -199,7 +202,7 @@ impl App {
             admission,
             table,
             callers: Arc::clone(&source.callers),
-            identities: source.identities.as_ref().map(|identities| Arc::clone(&identities.index)),
+            identities: source.identities.clone(),
             wake: Arc::clone(&wake),
             own: Arc::new(api),
             intake,
@@ -212,6 +215,8 @@ impl App {
             limits,
             h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
             trusted_proxies: config.trusted_proxies.clone(),
+            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.cluster)),
+            hides_private: config.hides_private,
             stats,
             tracer,
             leaving: AtomicBool::new(false),
@@ -254,7 +259,11 @@ impl App {
     /// # Errors
     ///
     /// Fails if a worker or a traffic thread fails.
+    #[expect(clippy::too_many_lines, reason = "it lists all workers, and the order in which they stop")]
     pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
+        // Raft must meet its timeouts, so it shares no thread with work whose cost functions can choose.
+        let raft_thread = RuntimeThread::start("raft").await?;
+        let trigger_thread = RuntimeThread::start("triggers").await?;
         let (traffic, traffic_watch) = drain::channel();
         let (control, control_watch) = drain::channel();
         // Stopped last, since all other parts may still call peers, and leave telemetry.
@@ -264,7 +273,7 @@ impl App {
             channel.spawn("telemetry", exporter.run(peers_watch.named("telemetry")).map(Ok));
         }
         match self.channel {
-            Some(peers) => channel.spawn("peers", peers.run(peers_watch)),
+            Some(peers) => channel.spawn_on(&raft_thread, "peers", peers.run(peers_watch)),
             None => drop(peers_watch),
         }
         let mut workers = Workers::default();
@@ -293,12 +302,15 @@ impl App {
             let table = Arc::clone(&self.gateway.table);
             let (leaving, end) = (traffic_watch.named("queue"), control_watch.named("queue"));
             let readiness = (self.readiness.clone(), self.readiness.block(readiness::BLOCKER));
-            workers.spawn("queue", asynchronous.run(table, self.wake, senders, readiness, leaving, end).map(Ok));
+            let queue = asynchronous.run(table, self.wake, senders, readiness, leaving, end);
+            workers.spawn_on(&raft_thread, "queue", queue.map(Ok));
         }
         if let Some(jobs) = self.jobs {
             workers.spawn("jobs", jobs.run(control_watch.named("jobs")).map(Ok));
         }
-        workers.spawn("scaler", scale(self.scaler, self.scraper, control_watch.named("scaler")).map(Ok));
+        workers.spawn("scaler", self.scaler.run(signaled(control_watch.named("scaler"))).map(Ok));
+        let triggers = self.scraper.run(signaled(control_watch.named("triggers")));
+        workers.spawn_on(&trigger_thread, "triggers", triggers.map(Ok));
         drop(control_watch);
         let mut cores = spawn_cores(self.listeners, deliveries, &self.gateway, &traffic_watch)?;
         drop(traffic_watch);
@@ -323,6 +335,7 @@ impl App {
         let late = workers.join(WORKERS_END).await;
         peers.drain(PEERS_DRAIN).await;
         let late = late.or(channel.join(PEERS_DRAIN).await).or(cores.join(CORES_END).await);
+        raft_thread.stop().await;
         match failure.or(late.map(|failure| failure.to_string())) {
             None => Ok(cut),
             Some(failure) => Err(io::Error::other(failure)),
@@ -365,9 +378,8 @@ async fn announce_shutdown(
     draining
 }
 
-async fn scale(scaler: Scaler, scraper: Scraper, mut end: drain::Watch) {
-    let end = async move { end.signaled().await }.shared();
-    tokio::join!(scaler.run(end.clone()), scraper.run(end));
+async fn signaled(mut end: drain::Watch) {
+    end.signaled().await;
 }
 
 /// Notifies the scaler of each change until `end`.
@@ -429,15 +441,6 @@ fn admission(config: &Config, connections: u64, metrics: &Metrics) -> Result<(Ad
     Ok((admission, limits))
 }
 
-/// Registers the metric for identities. Returns how to check that the kernel identifies callers, if that is configured.
-fn show_identity(source: &FunctionSource, metrics: &Metrics) -> Result<Option<fn() -> bool>, MetricsError> {
-    if source.identities.is_none() {
-        return Ok(None);
-    }
-    metrics.add_identity(net::kernel_identifies_callers)?;
-    Ok(Some(net::kernel_identifies_callers))
-}
-
 /// Threads that read the store for the gateway's own routes.
 const READS_MAX: usize = 2;
 
@@ -471,8 +474,11 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
     let open = || {
         let listener = net::listen(address)?;
         net::prepare_accepted(&listener, config.limits.response_rate_grace)?;
-        if config.identity_salt_file.is_some() {
-            net::socket_options::keep_syns(&listener)?;
+        // Sandboxes such as gVisor lack the option, and cannot use node agents anyway.
+        if config.cluster == ClusterSource::Kubernetes
+            && let Err(error) = net::socket_options::keep_syns(&listener)
+        {
+            tracing::info!(%error, "failed to enable TCP_SAVE_SYN; callers are identified by address");
         }
         Ok(listener)
     };
@@ -485,8 +491,9 @@ fn spawn_cores(
     gateway: &Arc<Gateway>,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
-    let idle_upstream_max = usize::try_from(ProcessResources::of_process().idle_upstream_max()).unwrap_or(usize::MAX);
-    let idle_upstream_max = idle_upstream_max / listeners.len().max(1);
+    // Idle connections take memory too, most of all with TLS.
+    let idle_upstream_max = ProcessResources::of_process().idle_upstream_max().min(gateway.admission.state().limit);
+    let idle_upstream_max = usize::try_from(idle_upstream_max).unwrap_or(usize::MAX) / listeners.len().max(1);
     let mut cores = Workers::default();
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");

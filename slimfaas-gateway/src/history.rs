@@ -18,7 +18,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_scaler::decide::Decision;
 use slimfaas_scaler::demand::DemandSummary;
-use slimfaas_scaler::explain::{self, ExplainInput, Explanation, LastCall};
+use slimfaas_scaler::explain::{self, ExplainInput, Explanation, FunctionState, LastCall};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::ScaleError;
 use slimfaas_table::start::{StartPhase, StartReceipt};
@@ -64,7 +64,7 @@ impl History {
         let seen = record.and_then(FunctionRecord::seen);
         let at = clock::unix_millis();
         let since = |since: u64| Duration::from_millis(at.saturating_sub(since));
-        explain::explain(&ExplainInput {
+        let mut verdict = explain::explain(&ExplainInput {
             now: at,
             spec: &function.spec,
             problems: &function.problems,
@@ -84,7 +84,12 @@ impl History {
             in_flight: live.in_flight(),
             waiting: live.waiting(),
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
-        })
+        });
+        if live.protection.lock().is_unprotected() {
+            verdict.state = FunctionState::Attention;
+            verdict.text.insert_str(0, "The guard of its pods is missing or unconfirmed. ");
+        }
+        verdict
     }
 
     /// Returns the last result of the demand rule, if the function scales by demand.

@@ -40,6 +40,9 @@ use self::document::ApiDocument;
 /// Maximum number of cached merged documents; callers with different permissions get different ones.
 const CACHE_ENTRIES: usize = 16;
 
+/// Maximum size of a merged document in bytes, however much memory there is.
+const MERGED_BYTES_MAX: usize = 16 << 20;
+
 pub(crate) struct ApiDocuments {
     table: Arc<Table>,
     store: Store,
@@ -201,11 +204,16 @@ impl ApiDocuments {
 
     fn merge(&self, functions: &[Selected]) -> Result<String, StoreError> {
         let names: Vec<&str> = functions.iter().map(|function| &*function.name).collect();
-        merge::merge(&names, |index| {
+        // A quarter remains for the lists of functions, and for downloads of other documents.
+        let bytes_max = MERGED_BYTES_MAX.min(self.limits.merged_documents / 4 * 3);
+        let _parsing = fetch::PARSING.lock();
+        merge::merge(&names, bytes_max, |index| {
             let function = &functions[index];
-            let text = self.store.document(&function.id)?;
-            let Some(mut document) = text.and_then(|text| ApiDocument::read(&text).ok()) else {
-                return Ok(Err(function.problem.to_string()));
+            let Some(text) = self.store.document(&function.id)? else { return Ok(Err(function.problem.to_string())) };
+            let mut document = match ApiDocument::read(&text, self.limits.parsed_document) {
+                Ok(document) => document,
+                // A gateway with more memory has stored it.
+                Err(invalid) => return Ok(Err(invalid.to_string())),
             };
             let is_public =
                 |path: &str| visibility::of_path(&function.spec, &RequestPath::new(path)) == Visibility::Public;

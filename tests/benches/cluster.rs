@@ -3,6 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "benchmarks use the environment, the clock and sockets directly")]
 #![expect(dead_code, reason = "the e2e suite uses more of the shared modules")]
 
+#[path = "../tests/e2e/agents.rs"]
+mod agents;
 #[path = "../tests/e2e/autoscalers.rs"]
 mod autoscalers;
 #[path = "../tests/e2e/cluster.rs"]

@@ -63,10 +63,6 @@ impl Variant {
         Ok(Self { name, base, client, server, address, asked, connects, medians, rates, bytes, lookups: Vec::new() })
     }
 
-    fn port(&self) -> u16 {
-        self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("an address has a port")
-    }
-
     fn measure(&mut self) -> Result<()> {
         let answer = self.client.send(&format!("measure {} {CONNECTS}", self.address))?;
         let mut times: Vec<u64> = answer.split(' ').map(str::parse).collect::<Result<_, _>>()?;
@@ -151,9 +147,7 @@ fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node
         Variant::new("pod to pod, tagged, to a guarded function", 7, plain_veth, &web, &guarded)?,
         Variant::new("pod to pod, tagged, to a gateway", 7, veth, &web, &open)?,
     ];
-    for guard in [3, 5, 8] {
-        node.guard(&guarded, all[guard].port(), SHOP, GuardFlags(0))?;
-    }
+    node.guard(&guarded, GuardFlags(0))?;
     Ok((vec![bare, node], all))
 }
 

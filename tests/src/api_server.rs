@@ -1,5 +1,5 @@
-//! A minimal Kubernetes API server for agents and gateways. It lists and watches pods and workloads, and stores
-//! Secrets. All other requests get 404.
+//! A minimal Kubernetes API server for agents and gateways. It lists and watches objects, stores Secrets, and
+//! answers SubjectAccessReviews. All other requests get 404.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -13,12 +13,14 @@ use serde_json::{Value, json};
 #[derive(Default)]
 struct State {
     version: u64,
-    /// Objects by resource name, such as `pods`.
-    objects: BTreeMap<&'static str, Vec<Value>>,
-    watchers: BTreeMap<&'static str, Vec<TcpStream>>,
+    /// The last watch event of each object, by resource name, such as `pods`, and UID.
+    events: BTreeMap<&'static str, BTreeMap<String, Value>>,
+    /// Open watches, with their queries.
+    watchers: BTreeMap<&'static str, Vec<(TcpStream, String)>>,
     /// Targets of all requests so far.
     requests: Vec<String>,
-    secrets: Vec<Value>,
+    /// Namespaces in which each user is authorized.
+    grants: BTreeMap<String, Vec<String>>,
     forbids_secrets: bool,
 }
 
@@ -47,14 +49,25 @@ impl ApiServer {
         self.add_object("pods", pod(uid, namespace, kind, owner));
     }
 
-    pub fn add_object(&self, kind: &str, mut object: Value) {
-        let kind = served(kind).expect("one of the kinds that are served");
+    /// Adds an object, or replaces the one with its UID.
+    pub fn add_object(&self, kind: &str, object: Value) {
+        self.state.lock().expect("lock is not poisoned").publish(kind, "ADDED", object);
+    }
+
+    pub fn delete(&self, kind: &str, uid: &str) {
         let mut state = self.state.lock().expect("lock is not poisoned");
-        state.version += 1;
-        object["metadata"]["resourceVersion"] = state.version.to_string().into();
-        let event = json!({"type": "ADDED", "object": object});
-        state.objects.entry(kind).or_default().push(object);
-        state.watchers.entry(kind).or_default().retain_mut(|watcher| send_chunk(watcher, &event).is_ok());
+        let object = state.events[kind][uid]["object"].clone();
+        state.publish(kind, "DELETED", object);
+    }
+
+    /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is authorized.
+    pub fn install(&self, namespace: &str, authorized: &[&str]) {
+        let mut state = self.state.lock().expect("lock is not poisoned");
+        let user = format!("system:serviceaccount:{namespace}:slimfaas");
+        state.grants.insert(user, authorized.iter().map(ToString::to_string).collect());
+        let labels = json!({"slimfaas.io/gateway": "true"});
+        let metadata = json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
+        state.publish("serviceaccounts", "ADDED", json!({"metadata": metadata}));
     }
 
     /// Sets whether requests for Secrets are rejected as if no Role allowed them.
@@ -63,7 +76,7 @@ impl ApiServer {
     }
 
     pub fn secrets(&self) -> Vec<Value> {
-        self.state.lock().expect("lock is not poisoned").secrets.clone()
+        self.state.lock().expect("lock is not poisoned").objects("secrets").cloned().collect()
     }
 
     /// A kubeconfig for this server.
@@ -86,7 +99,17 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
 
 /// Returns the resource name if this server lists and watches that resource.
 fn served(kind: &str) -> Option<&'static str> {
-    ["deployments", "statefulsets", "pods", "services"].into_iter().find(|served| *served == kind)
+    ["deployments", "statefulsets", "pods", "services", "secrets", "serviceaccounts", "daemonsets", "namespaces"]
+        .into_iter()
+        .find(|served| *served == kind)
+}
+
+/// Applies the selectors by name and by the gateways' label, and ignores all others.
+fn selects(query: &str, object: &Value) -> bool {
+    let metadata = &object["metadata"];
+    let name = query.split('&').find_map(|pair| pair.strip_prefix("fieldSelector=metadata.name%3D"));
+    name.is_none_or(|name| metadata["name"] == name)
+        && (!query.contains("slimfaas.io%2Fgateway") || metadata["labels"]["slimfaas.io/gateway"] == "true")
 }
 
 /// A pod that runs. The last part of a ReplicaSet's name is the hash that its Deployment gives its pods.
@@ -115,7 +138,11 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         state.requests.push(request.target.clone());
         let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
         let (before, last) = path.rsplit_once('/').context("a path has a slash")?;
-        if last == "secrets" || before.ends_with("/secrets") {
+        if last == "subjectaccessreviews" {
+            send(&mut stream, 201, &state.review(serde_json::from_slice(&request.body)?))?;
+            continue;
+        }
+        if (last == "secrets" && request.method == "POST") || before.ends_with("/secrets") {
             let (code, answer) = state.secret(&request.method, last, &request.body)?;
             send(&mut stream, code, &answer)?;
             continue;
@@ -129,7 +156,7 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         }
         let list = json!({
             "apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": state.version.to_string()},
-            "items": state.objects.get(kind).map_or(&[][..], Vec::as_slice),
+            "items": state.objects(kind).filter(|object| selects(query, object)).collect::<Vec<_>>(),
         });
         send(&mut stream, 200, &list)?;
     }
@@ -168,7 +195,34 @@ impl Request {
 }
 
 impl State {
-    /// Creates a Secret or reads the one named `last`, and returns the status and body of the response.
+    fn publish(&mut self, kind: &str, change: &str, mut object: Value) {
+        let kind = served(kind).expect("one of the kinds that are served");
+        self.version += 1;
+        object["metadata"]["resourceVersion"] = self.version.to_string().into();
+        let event = json!({"type": change, "object": object});
+        let watchers = self.watchers.entry(kind).or_default();
+        watchers.retain_mut(|(stream, query)| !selects(query, &object) || send_chunk(stream, &event).is_ok());
+        let uid = object["metadata"]["uid"].as_str().expect("the object has a UID");
+        self.events.entry(kind).or_default().insert(uid.to_owned(), event);
+    }
+
+    fn events(&self, kind: &str) -> impl Iterator<Item = &Value> {
+        self.events.get(kind).into_iter().flat_map(BTreeMap::values)
+    }
+
+    fn objects(&self, kind: &str) -> impl Iterator<Item = &Value> {
+        self.events(kind).filter(|event| event["type"] != "DELETED").map(|event| &event["object"])
+    }
+
+    fn review(&self, mut review: Value) -> Value {
+        let spec = &review["spec"];
+        let granted = spec["user"].as_str().and_then(|user| self.grants.get(user));
+        let is_allowed = granted.into_iter().flatten().any(|name| spec["resourceAttributes"]["namespace"] == *name);
+        review["status"] = json!({"allowed": is_allowed});
+        review
+    }
+
+    /// Writes a Secret or reads the one named `last`, and returns the status and body of the response.
     fn secret(&mut self, method: &str, last: &str, body: &[u8]) -> Result<(u16, Value)> {
         let failure = |code: u16, reason: &str, message: &str| {
             (code, json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message}))
@@ -179,15 +233,18 @@ impl State {
             return Ok(failure(403, "Forbidden", &format!("secrets is forbidden: User \"slimfaas\" {refused}")));
         }
         let named = |secret: &&Value, name: &Value| secret["metadata"]["name"] == *name;
-        if method == "POST" {
-            let secret: Value = serde_json::from_slice(body)?;
-            if self.secrets.iter().any(|known| named(&known, &secret["metadata"]["name"])) {
-                return Ok(failure(409, "AlreadyExists", "there is one"));
+        if method != "GET" {
+            let mut secret: Value = serde_json::from_slice(body)?;
+            if method == "POST" {
+                if self.objects("secrets").any(|known| named(&known, &secret["metadata"]["name"])) {
+                    return Ok(failure(409, "AlreadyExists", "there is one"));
+                }
+                secret["metadata"]["uid"] = self.version.to_string().into();
             }
-            self.secrets.push(secret.clone());
+            self.publish("secrets", "ADDED", secret.clone());
             return Ok((201, secret));
         }
-        let found = self.secrets.iter().find(|secret| named(secret, &last.into()));
+        let found = self.objects("secrets").find(|secret| named(secret, &last.into()));
         Ok(found.map_or_else(|| failure(404, "NotFound", "there is none"), |secret| (200, secret.clone())))
     }
 }
@@ -199,15 +256,17 @@ fn send(stream: &mut TcpStream, code: u16, answer: &Value) -> Result<()> {
     Ok(stream.write_all((head + &body).as_bytes())?)
 }
 
-/// Sends the objects added since the requested resource version, and registers the stream for later ones.
+/// Sends the changes since the requested resource version, and registers the stream for later ones.
 fn watch(mut stream: TcpStream, state: &mut State, kind: &'static str, query: &str) -> Result<()> {
     write!(stream, "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n")?;
     let since = query.split("resourceVersion=").nth(1).and_then(|rest| rest.split('&').next());
     let since: u64 = since.and_then(|version| version.parse().ok()).unwrap_or(0);
     let version = |object: &Value| object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok());
-    for object in state.objects.get(kind).into_iter().flatten().filter(|object| version(object) > Some(since)) {
-        send_chunk(&mut stream, &json!({"type": "ADDED", "object": object}))?;
+    for event in state.events(kind) {
+        if version(&event["object"]) > Some(since) && selects(query, &event["object"]) {
+            send_chunk(&mut stream, event)?;
+        }
     }
-    state.watchers.entry(kind).or_default().push(stream);
+    state.watchers.entry(kind).or_default().push((stream, query.to_owned()));
     Ok(())
 }

@@ -25,6 +25,8 @@ pub struct Browser {
     messages: Receiver<Value>,
     /// DevTools session of the page, once it is attached.
     session: Option<String>,
+    /// Execution context in which scripts run; `None` for the page itself.
+    frame: Option<u64>,
     last_id: u64,
     events: Vec<Value>,
     // Dropped after the process, which writes into it.
@@ -58,10 +60,10 @@ impl Browser {
     pub fn start(binary: &Path) -> Result<Self> {
         let profile = Scratch::new("browser")?;
         // The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its sandbox, and it only
-        // opens our own pages.
+        // opens our own pages. Frames stay in the process of their page, so that one session reaches them.
         let script = "exec \"$0\" --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --hide-scrollbars \
                       --no-first-run --disable-background-networking --remote-debugging-pipe --user-data-dir=\"$1\" \
-                      about:blank 3<&0 4>&1 0</dev/null 1>&2";
+                      --disable-features=IsolateSandboxedIframes about:blank 3<&0 4>&1 0</dev/null 1>&2";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).arg(binary).arg(profile.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -79,8 +81,16 @@ impl Browser {
                 }
             }
         });
-        let mut browser =
-            Self { process, input, messages, session: None, last_id: 0, events: Vec::new(), _profile: profile };
+        let mut browser = Self {
+            process,
+            input,
+            messages,
+            session: None,
+            frame: None,
+            last_id: 0,
+            events: Vec::new(),
+            _profile: profile,
+        };
         let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }))?;
         let attached =
             browser.call("Target.attachToTarget", &json!({ "targetId": target["targetId"], "flatten": true }))?;
@@ -135,10 +145,27 @@ impl Browser {
     /// # Errors
     /// When the script fails.
     pub fn evaluate(&mut self, script: impl Display) -> Result<Value> {
-        let parameters = json!({ "expression": script.to_string(), "awaitPromise": true, "returnByValue": true });
+        let mut parameters = json!({ "expression": script.to_string(), "awaitPromise": true, "returnByValue": true });
+        if let Some(frame) = self.frame {
+            parameters["contextId"] = frame.into();
+        }
         let mut answer = self.call("Runtime.evaluate", &parameters)?;
         ensure!(answer["exceptionDetails"].is_null(), "{script:.200}: {}", answer["exceptionDetails"]);
         Ok(answer["result"]["value"].take())
+    }
+
+    /// Waits until a frame has loaded `path`, and runs `steps` in it.
+    ///
+    /// # Errors
+    /// When there is no such frame, or a step fails.
+    pub fn in_frame(&mut self, path: &str, steps: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let entered = eventually(path, TIMEOUT, || {
+            self.frame = self.events.iter().rev().find_map(|event| event["params"]["context"]["id"].as_u64());
+            Ok(self.evaluate("location.pathname").is_ok_and(|found| found == path).then_some(()))
+        });
+        let result = entered.and_then(|()| steps(self));
+        self.frame = None;
+        result
     }
 
     /// Waits until `selector` matches an element whose text contains `text`, and returns the element's text.
@@ -213,7 +240,8 @@ impl Browser {
                 "Log.entryAdded" => Some(parameters["entry"].to_string()),
                 "Network.requestWillBeSent" => {
                     let url = parameters["request"]["url"].as_str()?;
-                    (!url.starts_with(own) && !url.starts_with("about:")).then(|| format!("a request to {url}"))
+                    let is_local = [own, "about:", "blob:", "data:"].iter().any(|prefix| url.starts_with(prefix));
+                    (!is_local).then(|| format!("a request to {url}"))
                 }
                 _ => None,
             }

@@ -41,7 +41,8 @@ pub struct Gateway {
 pub struct Fixed<'a> {
     functions: Vec<Value>,
     environment: Vec<(&'a str, String)>,
-    files: Option<u32>,
+    /// Shell commands that prepare the process, each followed by `&&`.
+    setup: String,
     binary: Option<&'a Path>,
 }
 
@@ -67,7 +68,13 @@ impl<'a> Fixed<'a> {
 
     /// Limits the number of open file descriptors.
     pub fn files(mut self, limit: u32) -> Self {
-        self.files = Some(limit);
+        self.setup += &format!("ulimit -n {limit} && ");
+        self
+    }
+
+    /// Starts the process in the cgroup with this directory.
+    pub fn cgroup(mut self, directory: &Path) -> Self {
+        self.setup += &format!("echo $$ > '{}/cgroup.procs' && ", directory.display());
         self
     }
 
@@ -92,10 +99,10 @@ impl<'a> Fixed<'a> {
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
         let address = loopback(claim_ports(1)?);
         let mut command = self.binary.map_or_else(gateway_command, |binary| Ok(clean_command(binary)))?;
-        if let Some(files) = self.files {
+        if !self.setup.is_empty() {
             let binary = std::mem::replace(&mut command, Command::new("/bin/sh"));
             command.env_clear().env("NO_COLOR", "1");
-            command.args(["-c", "ulimit -n \"$0\" && exec \"$@\"", &files.to_string()]).arg(binary.get_program());
+            command.args(["-c", &format!("{}exec \"$@\"", self.setup), "sh"]).arg(binary.get_program());
         }
         command.arg("gateway");
         command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": self.functions }).to_string());
@@ -259,6 +266,17 @@ impl Gateway {
     /// File descriptors that the process has open.
     pub fn open_files(&self) -> Result<usize> {
         Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
+    }
+
+    /// Returns the CPU time of the thread with this name.
+    pub fn thread_cpu_time(&self, name: &str) -> Result<Duration> {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid()))?.flatten();
+        let thread = threads
+            .map(|thread| thread.path())
+            .find(|thread| std::fs::read_to_string(thread.join("comm")).is_ok_and(|own| own.trim() == name))
+            .with_context(|| format!("the gateway has no thread named {name}"))?;
+        let times = std::fs::read_to_string(thread.join("schedstat"))?;
+        Ok(Duration::from_nanos(times.split(' ').next().context("no schedstat")?.parse()?))
     }
 
     /// Returns the CPU time of the process, excluding threads that have exited.

@@ -8,10 +8,12 @@
 pub mod api_server;
 pub mod backend;
 pub mod browser;
+pub mod cgroup;
 pub mod collector;
 pub mod emulator;
 pub mod forge;
 pub mod gateway;
+pub mod hostile_triggers;
 pub mod http1;
 pub mod http2;
 pub mod kafka;

@@ -12,11 +12,16 @@ use crate::tools;
 const KUBECTL: &str = "SLIMFAAS_KUBECTL";
 const HELM: &str = "SLIMFAAS_HELM";
 
-/// The binaries that render manifests.
-#[derive(Debug)]
+const GATEWAY_CHART: &str = "slimfaas";
+const AGENT_CHART: &str = "slimfaas-agent";
+
+/// The binaries that render manifests, and the chart that Helm uses: by default, the gateway's.
+#[derive(Clone, Debug)]
 pub struct Renderer {
     kubectl: PathBuf,
     helm: PathBuf,
+    /// Name of the chart and of its release.
+    chart: &'static str,
 }
 
 impl Renderer {
@@ -25,7 +30,13 @@ impl Renderer {
     /// # Errors
     /// Fails if a binary is missing; the message says how to install it.
     pub fn find() -> Result<Self> {
-        Ok(Self { kubectl: binary(KUBECTL, "kubectl")?, helm: binary(HELM, "helm")? })
+        Ok(Self { kubectl: binary(KUBECTL, "kubectl")?, helm: binary(HELM, "helm")?, chart: GATEWAY_CHART })
+    }
+
+    /// Returns a renderer for the node agent's chart.
+    #[must_use]
+    pub fn for_agent(&self) -> Self {
+        Self { chart: AGENT_CHART, ..self.clone() }
     }
 
     /// Returns a renderer that uses Helm 3 instead of Helm 4.
@@ -33,7 +44,7 @@ impl Renderer {
     /// # Errors
     /// Fails if the binary is missing; the message says how to install it.
     pub fn with_helm_3(&self) -> Result<Self> {
-        Ok(Self { kubectl: self.kubectl.clone(), helm: tools::find("helm3")? })
+        Ok(Self { helm: tools::find("helm3")?, ..self.clone() })
     }
 
     /// Renders a kustomization as YAML.
@@ -49,7 +60,7 @@ impl Renderer {
     /// # Errors
     /// Fails if the values are rejected or the chart does not render.
     pub fn chart(&self, namespace: &str, values: &[&str]) -> Result<String> {
-        self.helm(&["template", "slimfaas", "--namespace", namespace], values)
+        self.helm(&["template", self.chart, "--namespace", namespace], values)
     }
 
     /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and returns its output.
@@ -57,15 +68,24 @@ impl Renderer {
     /// # Errors
     /// Fails if Helm does.
     pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
-        output(set(Command::new(&self.helm).args(arguments).arg(chart()), values))
+        output(set(Command::new(&self.helm).args(arguments).arg(chart_dir(self.chart)), values))
     }
 
-    /// Installs the chart as the release `slimfaas`, or upgrades it, in the cluster of KUBECONFIG; waits for nothing.
+    /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG; waits for nothing.
     ///
     /// # Errors
     /// Fails if Helm or the API server rejects the release.
     pub fn install(&self, namespace: &str, values: &[&str]) -> Result<()> {
-        self.helm(&["upgrade", "--install", "slimfaas", "--namespace", namespace], values).map(drop)
+        self.helm(&["upgrade", "--install", self.chart, "--namespace", namespace], values).map(drop)
+    }
+
+    /// Uninstalls the release if it exists; waits for nothing.
+    ///
+    /// # Errors
+    /// Fails if Helm does.
+    pub fn uninstall(&self, namespace: &str) -> Result<()> {
+        let arguments = ["uninstall", self.chart, "--ignore-not-found", "--namespace", namespace];
+        output(Command::new(&self.helm).args(arguments)).map(drop)
     }
 }
 
@@ -75,10 +95,14 @@ pub fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the repository").join("deploy")
 }
 
-/// The directory of the Helm chart.
+/// The directories of the Helm charts.
 #[must_use]
-pub fn chart() -> PathBuf {
-    deploy().join("helm/slimfaas")
+pub fn charts() -> [PathBuf; 2] {
+    [GATEWAY_CHART, AGENT_CHART].map(chart_dir)
+}
+
+fn chart_dir(name: &str) -> PathBuf {
+    deploy().join("helm").join(name)
 }
 
 /// Parses the non-empty documents of a YAML stream.

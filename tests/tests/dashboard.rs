@@ -14,6 +14,7 @@ mod dashboard {
     mod pictures;
     mod questions;
     mod stage;
+    mod viewer;
 
     /// `catalog` calls `prices`; `reports` cannot start; `invoices` gives up after its second attempt.
     const MANIFEST: &str = r#"

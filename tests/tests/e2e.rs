@@ -9,12 +9,15 @@ mod e2e {
     #[expect(dead_code, reason = "only the kernel suite uses all of it")]
     #[path = "../kernel/actor.rs"]
     mod actor;
+    mod agents;
     mod autoscalers;
     mod cluster;
     mod fixture;
     mod freezable;
     mod functions;
     mod load;
+    mod phases;
+    mod pods;
     mod release;
 
     mod asynchronous;
@@ -40,6 +43,7 @@ mod e2e {
     mod runbooks;
     mod scaling;
     mod service_urls;
+    mod tenants;
     mod volumes;
     mod walkthrough;
 }

@@ -4,13 +4,17 @@
 mod hostile {
     mod buffers;
     mod connections;
+    mod documents;
     mod flood;
     mod gateways;
     mod jobs;
     mod paths;
     mod protocol;
+    mod responses;
     mod scrapes;
     mod servers;
     mod store;
     mod storm;
+    mod together;
+    mod triggers;
 }

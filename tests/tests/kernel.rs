@@ -7,6 +7,7 @@ mod kernel {
     mod actor;
     mod agent;
     mod fixture;
+    mod gateway;
     mod network;
 
     mod churn;

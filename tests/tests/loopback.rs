@@ -10,6 +10,7 @@ mod loopback {
 
     mod asynchronous;
     mod backup;
+    mod credentials;
     mod dashboard;
     mod dependencies;
     mod early_responses;
@@ -28,6 +29,7 @@ mod loopback {
     mod old_stores;
     mod openapi;
     mod outcomes;
+    mod proxies;
     mod retries;
     mod scaling;
     mod slowness;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use slimfaas_tests::manifests::{Renderer, chart, deploy, objects};
+use slimfaas_tests::manifests::{Renderer, charts, deploy, objects};
 use slimfaas_tests::process::{self, Scratch};
 use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools;
@@ -42,8 +42,7 @@ const EVERYTHING: &[&str] = &[
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
-    "agent.enabled=true,agent.existingSecret=mine,agent.image.tag=dev,agent.resources.limits.memory=64Mi",
-    "agent.freezing.enabled=true,agent.freezing.quietSeconds=30,agent.freezing.pageOutSeconds=60",
+    "ignoreAgent=true",
     "kafka.enabled=true,kafka.replicas=2,kafka.image.tag=dev,kafka.resources.limits.memory=64Mi",
     "kafka.extraEnv[0].name=Kafka__BootstrapServers,kafka.extraEnv[0].value=kafka:9092",
     "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
@@ -53,6 +52,15 @@ const EVERYTHING: &[&str] = &[
     "monitoring.enabled=true,monitoring.labels.a=b,serviceAccount.annotations.a=b",
     "podAnnotations.a=b,podLabels.a=b,nodeSelector.a=b,tolerations[0].operator=Exists,priorityClassName=high",
 ];
+
+/// Non-default settings for every value of the agent's chart. Some names look like numbers.
+const AGENT_EVERYTHING: &[&str] = &[
+    "image.tag=dev,image.pullPolicy=Never,image.pullSecrets={2e3},resources.limits.memory=64Mi,priorityClassName=3e3",
+    "freezing.enabled=true,freezing.quietSeconds=30,freezing.pageOutSeconds=60",
+    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.callers={4e3,tools/prometheus}",
+    "extraEnv[0].name=SLIMFAAS_CGROUP,extraEnv[0].value=/host/cgroup/unified",
+];
+const AGENT_NAMESPACE: &str = "slimfaas-system";
 
 fn renderer(test: &str) -> Option<Renderer> {
     Renderer::find().inspect_err(|error| skip_or_fail("manifests", test, format_args!("{error:#}"))).ok()
@@ -87,6 +95,8 @@ fn everything(renderer: &Renderer) -> Result<Vec<(String, Vec<Value>)>> {
     for values in [&[][..], EVERYTHING] {
         all.push((format!("the chart with {values:?}"), objects(&renderer.chart("default", values)?)?));
     }
+    let agent = renderer.for_agent().chart(AGENT_NAMESPACE, AGENT_EVERYTHING)?;
+    all.push(("the agent's chart".to_owned(), objects(&agent)?));
     Ok(all)
 }
 
@@ -122,15 +132,17 @@ fn every_kustomization_builds() -> Result<()> {
         .iter()
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
-    let overlays = "agent dev ephemeral freezing ha ingress kafka monitoring namespaces nodeport openshift";
+    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift";
     let expected = overlays.split(' ').map(|name| format!("kustomize/overlays/{name}")).chain(
         ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
             .map(str::to_owned),
     );
+    let expected = expected.chain(["base", "freezing"].map(|name| format!("kustomize/agent/{name}")));
     assert_eq!(names, expected.collect());
     for (name, objects) in everything(&renderer)? {
         for object in &objects {
-            let is_cluster_wide = object["kind"].as_str().is_some_and(|kind| kind.starts_with("Cluster"));
+            let is_cluster_wide =
+                matches!(object["kind"].as_str(), Some("ClusterRole" | "ClusterRoleBinding" | "Namespace"));
             let has_namespace = object["metadata"]["namespace"].is_string();
             ensure!(has_namespace != is_cluster_wide, "{} of {name} has no namespace", identity(object));
         }
@@ -149,17 +161,22 @@ fn the_chart_installs_the_base() -> Result<()> {
 }
 
 #[test]
-fn helm_3_renders_the_same_chart() -> Result<()> {
-    let test = "helm_3_renders_the_same_chart";
+fn equal_values_render_equal_manifests_with_helm_3_and_4() -> Result<()> {
+    let test = "equal_values_render_equal_manifests_with_helm_3_and_4";
     let Some(renderer) = renderer(test) else { return Ok(()) };
     let skip = |missing: &anyhow::Error| skip_or_fail("manifests", test, missing);
     let Ok(helm3) = renderer.with_helm_3().inspect_err(skip) else { return Ok(()) };
-    // None of these generates a random Secret.
-    for values in [&[][..], &["replicas=null"], EVERYTHING] {
-        let render = |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
-        assert_same(&render(&helm3)?, &render(&renderer)?);
+    let agent = [helm3.for_agent(), renderer.for_agent()];
+    for (versions, some, all) in
+        [([helm3, renderer], "replicas=null", EVERYTHING), (agent, "freezing.enabled=true", AGENT_EVERYTHING)]
+    {
+        for values in [&[][..], &[some], all] {
+            let render = |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
+            assert_same(&render(&versions[0])?, &render(&versions[1])?);
+        }
+        versions.iter().try_for_each(|version| version.helm(&["lint", "--strict"], all).map(drop))?;
     }
-    [helm3, renderer].iter().try_for_each(|version| version.helm(&["lint", "--strict"], EVERYTHING).map(drop))
+    Ok(())
 }
 
 #[test]
@@ -189,20 +206,38 @@ fn user_ids_are_set_or_omitted() -> Result<()> {
 }
 
 #[test]
-fn the_chart_installs_the_agents_overlay_and_its_keys() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_installs_the_agents_overlay_and_its_keys") else { return Ok(()) };
-    let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays/agent"))?)?;
-    let render = || without_labels(objects(&renderer.chart("default", &["agent.enabled=true"])?)?);
-    let (mut installed, other) = (render()?, render()?);
-    let identity = "Secret/default/slimfaas-identity";
-    assert_ne!(installed[identity]["data"]["current"], installed[identity]["data"]["salt"]);
-    assert_ne!(installed[identity]["data"], other[identity]["data"], "both installations have the same key");
-    let lengths = secret_lengths(&mut installed, "slimfaas-identity")?;
-    assert_eq!(lengths, [("current".to_owned(), 32), ("salt".to_owned(), 32)].into());
-    assert_same(&installed, &without_labels(overlay)?);
-    let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays/freezing"))?)?;
-    let values = "agent.enabled=true,agent.existingSecret=slimfaas-identity,agent.freezing.enabled=true";
-    assert_same(&without_labels(objects(&renderer.chart("default", &[values])?)?)?, &without_labels(overlay)?);
+fn the_agents_chart_installs_its_kustomizations() -> Result<()> {
+    let Some(renderer) = renderer("the_agents_chart_installs_its_kustomizations") else { return Ok(()) };
+    let scratch = Scratch::new("kustomize")?;
+    let path = |name: &str| relative_path(scratch.path(), &format!("agent/{name}"));
+    let moved =
+        json!({"namespace": "elsewhere", "resources": [path("freezing")?], "components": [path("monitoring")?]});
+    for (namespace, values, fields) in [
+        (AGENT_NAMESPACE, &[][..], json!({"resources": [path("base")?]})),
+        ("elsewhere", &["freezing.enabled=true,monitoring.enabled=true"][..], moved),
+    ] {
+        write_kustomization(scratch.path(), fields)?;
+        let mut expected = without_labels(objects(&renderer.kustomize(scratch.path())?)?)?;
+        expected.remove(&format!("Namespace//{namespace}")).context("the kustomization has no Namespace")?;
+        assert_same(&without_labels(objects(&renderer.for_agent().chart(namespace, values)?)?)?, &expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
+    let Some(renderer) = renderer("gateways_are_labelled_for_agents_by_default") else { return Ok(()) };
+    let chart = |values: &[&str]| objects(&renderer.chart("default", values)?);
+    for (objects, expected) in [
+        (base(&renderer)?, Some("true")),
+        (chart(&[])?, Some("true")),
+        // `helm upgrade --reuse-values` passes the defaults of an earlier chart.
+        (chart(&["agent.enabled=false,ignoreAgent=null"])?, Some("true")),
+        (chart(&["ignoreAgent=true"])?, None),
+    ] {
+        let account = find(&objects, "ServiceAccount/default/slimfaas")?;
+        assert_eq!(account["metadata"]["labels"]["slimfaas.io/gateway"].as_str(), expected);
+    }
     Ok(())
 }
 
@@ -236,14 +271,6 @@ fn without_labels(objects: Vec<Value>) -> Result<BTreeMap<String, Value>> {
         Ok((identity, object))
     };
     by_identity(objects).into_iter().map(strip).collect()
-}
-
-/// Removes a Secret from `installed` and returns the length of each entry, in bytes.
-fn secret_lengths(installed: &mut BTreeMap<String, Value>, name: &str) -> Result<BTreeMap<String, usize>> {
-    let secret = installed.remove(&format!("Secret/default/{name}")).with_context(|| format!("no Secret {name}"))?;
-    let entries = secret["data"].as_object().context("a Secret has data")?.iter();
-    let length = |value: &Value| value.as_str().map_or(0, |text| text.trim_end_matches('=').len() * 3 / 4);
-    Ok(entries.map(|(name, value)| (name.clone(), length(value))).collect())
 }
 
 #[track_caller]
@@ -300,14 +327,25 @@ fn another_namespace_and_all_components_together() -> Result<()> {
 }
 
 #[test]
-fn an_agent_elsewhere_has_its_permissions() -> Result<()> {
-    let Some(renderer) = renderer("an_agent_elsewhere_has_its_permissions") else { return Ok(()) };
-    let scratch = Scratch::new("kustomize")?;
-    gateway_elsewhere(scratch.path(), &["agent"])?;
-    let objects = objects(&renderer.kustomize(scratch.path())?)?;
-    let account = json!([{"kind": "ServiceAccount", "name": "slimfaas-agent", "namespace": "elsewhere"}]);
-    assert_eq!(find(&objects, "ClusterRoleBinding//slimfaas-agent")?["subjects"], account);
-    find(&objects, "DaemonSet/elsewhere/slimfaas-agent").map(drop)
+fn the_agents_permissions_are_exactly_these() -> Result<()> {
+    let Some(renderer) = renderer("the_agents_permissions_are_exactly_these") else { return Ok(()) };
+    let objects = objects(&renderer.for_agent().chart("1e3", AGENT_EVERYTHING)?)?;
+    ensure!(!objects.iter().any(has_fraction), "a name became a number: {objects:?}");
+    let (watch, own) = (["list", "watch"], ["slimfaas-agent"]);
+    let everywhere = json!([
+        {"apiGroups": [""], "resources": ["pods", "serviceaccounts"], "verbs": watch},
+        {"apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"]},
+        {"apiGroups": [""], "resources": ["namespaces"], "resourceNames": ["1e3"], "verbs": watch},
+    ]);
+    let local = json!([
+        {"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]},
+        {"apiGroups": [""], "resources": ["secrets"], "resourceNames": own,
+         "verbs": ["get", "list", "watch", "update"]},
+        {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": own, "verbs": watch},
+    ]);
+    assert_eq!(find(&objects, "ClusterRole//slimfaas-agent")?["rules"], everywhere);
+    assert_eq!(find(&objects, "Role/1e3/slimfaas-agent")?["rules"], local);
+    Ok(())
 }
 
 #[test]
@@ -353,7 +391,6 @@ fn names_stay_text_in_the_chart() -> Result<()> {
         "ingress.enabled=true,ingress.host=*.example.com,ingress.className=3e3,ingress.tlsSecret=4e3",
         "persistence.storageClass=5e3,peerKey.existingSecret=6e3",
         "image.pullSecrets={7e3},priorityClassName=8e3,monitoring.enabled=true",
-        "agent.enabled=true,agent.existingSecret=9e3,agent.image.tag=1e4",
     ];
     let objects = objects(&renderer.chart("1e3", &values)?)?;
     for object in &objects {
@@ -410,8 +447,10 @@ fn images_are_the_known_ones_of_this_version() -> Result<()> {
     }
     let known = IMAGES.iter().map(|image| image.replace("0.1.0", version));
     assert_eq!(used, known.collect());
-    let chart = &objects(&fs::read_to_string(chart().join("Chart.yaml"))?)?[0];
-    assert_eq!((&chart["version"], &chart["appVersion"]), (&json!(version), &json!(version)));
+    for dir in charts() {
+        let chart = &objects(&fs::read_to_string(dir.join("Chart.yaml"))?)?[0];
+        assert_eq!((&chart["version"], &chart["appVersion"]), (&json!(version), &json!(version)));
+    }
     Ok(())
 }
 
@@ -445,18 +484,10 @@ fn permissions_are_exactly_these() -> Result<()> {
     let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
     let mut others = 0;
     for (name, objects) in everything(&renderer)? {
+        if find(&objects, "DaemonSet/slimfaas-system/slimfaas-agent").is_ok() {
+            continue;
+        }
         for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {
-            // Only the agent has a ClusterRole; the gateway's permissions are namespaced.
-            let may_have_agent = ["overlays/agent", "overlays/freezing", "agent.enabled=true"];
-            let may_have_agent = may_have_agent.iter().any(|part| name.contains(part));
-            if may_have_agent && role["metadata"]["name"] == "slimfaas-agent" {
-                assert_eq!(identity(role), "ClusterRole//slimfaas-agent");
-                assert_eq!(
-                    role["rules"],
-                    json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"]}])
-                );
-                continue;
-            }
             assert_eq!(role["kind"], "Role", "{name}");
             let is_own = role["metadata"]["namespace"] == "default";
             others += usize::from(!is_own);
@@ -534,8 +565,7 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
         ("resources.limits.memory=256MB", "at '/resources/limits/memory'"),
         ("disruptionBudget.maxUnavailable=200%", "at '/disruptionBudget/maxUnavailable'"),
         ("spread.nodes=Always", "at '/spread/nodes'"),
-        ("agent.enabled=yes", "at '/agent/enabled'"),
-        ("agent.existingSecret=Mine", "at '/agent/existingSecret'"),
+        ("agent.enabled=true", "install the chart slimfaas-agent"),
     ] {
         let refused = renderer.chart("default", &[values]).err().with_context(|| format!("{values} is accepted"))?;
         assert!(format!("{refused:#}").contains(expected), "{values}: {refused:#}");
@@ -544,10 +574,17 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
 }
 
 #[test]
-fn every_value_of_the_chart_is_explained() -> Result<()> {
-    let text = fs::read_to_string(chart().join("README.md"))?;
-    let values = &objects(&fs::read_to_string(chart().join("values.yaml"))?)?[0];
-    let schema: Value = serde_json::from_str(&fs::read_to_string(chart().join("values.schema.json"))?)?;
+fn every_value_of_the_charts_is_explained() -> Result<()> {
+    for chart in charts() {
+        check_values_are_explained(&chart)?;
+    }
+    Ok(())
+}
+
+fn check_values_are_explained(chart: &Path) -> Result<()> {
+    let text = fs::read_to_string(chart.join("README.md"))?;
+    let values = &objects(&fs::read_to_string(chart.join("values.yaml"))?)?[0];
+    let schema: Value = serde_json::from_str(&fs::read_to_string(chart.join("values.schema.json"))?)?;
     for (name, value) in values.as_object().context("values are a map")? {
         let in_schema = &schema["properties"][name];
         assert!(in_schema.is_object(), "{name} is not in the schema");

@@ -20,8 +20,6 @@ use crate::tools;
 pub const OBJECT: &str = "slimfaas-programs.o";
 /// Environment variable that passes the object's path to tests and benchmarks.
 pub const OBJECT_VARIABLE: &str = "SLIMFAAS_PROGRAMS";
-/// Environment variable that passes the path of the [`EbpfVariant::Logging`] object.
-pub const LOGGING_OBJECT_VARIABLE: &str = "SLIMFAAS_LOGGING_PROGRAMS";
 const TARGET: &str = "bpfel-unknown-none";
 
 #[derive(Args)]
@@ -29,21 +27,10 @@ pub struct EbpfOptions {
     /// Do not load the programs into this machine's kernel to verify them
     #[arg(long)]
     no_verify: bool,
-    /// Log each dropped connection in the agent's log. For debugging only: callers control the number of lines
-    #[arg(long)]
-    log: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum EbpfVariant {
-    /// The release variant, which logs nothing.
-    Silent,
-    /// Logs each dropped connection.
-    Logging,
 }
 
 pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
-    let object = build(if options.log { EbpfVariant::Logging } else { EbpfVariant::Silent })?;
+    let object = build()?;
     line(&format!("{} {:.1} KiB", object.display(), fs::metadata(&object)?.len() as f64 / 1024.0));
     if options.no_verify {
         return Ok(());
@@ -70,23 +57,19 @@ pub fn install_toolchain() -> Result<()> {
 }
 
 /// Builds the object and returns its path. Without a toolchain, the error lists what to install.
-pub fn build(variant: EbpfVariant) -> Result<PathBuf> {
-    let (features, object) = match variant {
-        EbpfVariant::Silent => ("programs", OBJECT),
-        EbpfVariant::Logging => ("programs,log", "slimfaas-logging-programs.o"),
-    };
+pub fn build() -> Result<PathBuf> {
     let toolchain = Toolchain::find()?;
     line(&format!("building eBPF programs with {toolchain}"));
     let linker = install_linker(toolchain.llvm)?;
     let dir = target_dir().join("kernel-programs");
     let mut command = toolchain.cargo();
     command.args(["build", "--profile", "kernel", "--target", TARGET, "--package", "slimfaas-ebpf"]);
-    command.args(["--features", features, "--bin", "slimfaas-programs", "--target-dir"]).arg(&dir);
+    command.args(["--features", "programs", "--bin", "slimfaas-programs", "--target-dir"]).arg(&dir);
     let flags = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     command.env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker);
     run(command.current_dir(repository()))?;
-    let object = dir.join(object);
+    let object = dir.join(OBJECT);
     strip(&toolchain, &dir.join(TARGET).join("kernel/slimfaas-programs"), &object)?;
     Ok(object)
 }

@@ -55,27 +55,9 @@ peerKey:
   # they need no access to Secrets.
   existingSecret: ""
 
-# The node agent authenticates callers in the kernel and guards private functions (docs/identity.md). Enable it in only
-# one release per cluster.
-agent:
-  enabled: false
-  image:
-    repository: slimfaas-agent
-    # Empty: the chart's appVersion. The pull settings of `image` apply.
-    tag: ""
-  # A Secret with the entries `salt` and `current`, of 32 hexadecimal digits each. Empty: `slimfaas-identity`, made once
-  # and kept by upgrades, with all its entries. Name one where manifests are rendered away from the cluster.
-  existingSecret: ""
-  # Freeze pods that are not in use, if their annotations ask for it (docs/freezing.md). The agent may then write to the node's
-  # cgroups and sees its processes.
-  freezing:
-    enabled: false
-    # Idle seconds before a pod is frozen, and before its memory is paged out.
-    quietSeconds: 90
-    pageOutSeconds: 600
-  resources:
-    requests: {cpu: 10m, memory: 32Mi}
-    limits: {memory: 128Mi}
+# The gateway uses the node agents of the chart slimfaas-agent if the cluster has them. true: it does not, and they guard
+# and freeze no pods for it.
+ignoreAgent: false
 
 # The Kafka connector: records of topics call functions (docs/kafka.md).
 kafka:

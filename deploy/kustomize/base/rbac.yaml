@@ -1,6 +1,9 @@
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: slimfaas}
+metadata:
+  name: slimfaas
+  # Node agents treat the pods of this ServiceAccount as gateways, in the namespaces where it may scale workloads.
+  labels: {slimfaas.io/gateway: "true"}
 # Pods must opt in to the token, as the gateway's pods do.
 automountServiceAccountToken: false
 ---

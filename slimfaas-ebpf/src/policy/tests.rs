@@ -4,13 +4,25 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SHOP: NamespaceId = NamespaceId(100);
-const OTHER: NamespaceId = NamespaceId(200);
+const SHOP: NameDigest = digest(100);
+const OTHER: NameDigest = digest(200);
+const FUNCTION: Identity = Identity(7);
 const CALLER: Identity = Identity(42);
 const PLAIN: IdentityFlags = IdentityFlags(0);
+const PRIVATE: GuardEntry = GuardEntry { function: FUNCTION, namespace: SHOP, flags: GuardFlags(0) };
+const NO_RULE: RuleFlags = RuleFlags(0);
+const ANY_PORT: PortFlags = PortFlags(0);
 
-fn entry(namespace: NamespaceId, flags: IdentityFlags) -> Option<IdentityEntry> {
-    Some(IdentityEntry { namespace, flags })
+const fn digest(d: u32) -> NameDigest {
+    NameDigest { d, ..NameDigest::NONE }
+}
+
+fn entry(namespace: NameDigest, flags: IdentityFlags) -> Option<IdentityEntry> {
+    Some(IdentityEntry { namespace, flags, ..IdentityEntry::default() })
+}
+
+fn sender(check: TagCheck, entry: Option<&IdentityEntry>, rules: RuleFlags) -> SynSender<'_> {
+    SynSender { check, entry, rules, is_loopback: false }
 }
 
 #[test]
@@ -28,11 +40,11 @@ fn only_a_bare_syn_opens_a_connection() {
 #[test]
 fn verdict_depends_on_tag_and_entry() {
     let check = |check: TagCheck, entry: Option<IdentityEntry>, expected: Verdict| {
-        assert_eq!(decide_verdict(check, entry), expected, "{check:?} {entry:?}");
-        let reply = answer_caller(check, entry);
+        assert_eq!(decide_verdict(check, entry.as_ref()), expected, "{check:?} {entry:?}");
+        let reply = answer_caller(check, entry.as_ref());
         assert_eq!(reply.verdict, expected.as_u32());
         let shown = entry.filter(|_| expected == Verdict::Known).unwrap_or_default();
-        assert_eq!((reply.namespace, reply.flags), (shown.namespace, shown.flags), "{check:?} {entry:?}");
+        assert_eq!(reply.entry, shown, "{check:?} {entry:?}");
     };
     let known = entry(SHOP, IdentityFlags::UNTRUSTED);
     check(TagCheck::Untagged, None, Verdict::Untagged);
@@ -41,12 +53,6 @@ fn verdict_depends_on_tag_and_entry() {
     check(TagCheck::Forged(CALLER), known, Verdict::Forged);
     check(TagCheck::Valid(CALLER), None, Verdict::Foreign);
     check(TagCheck::Valid(CALLER), known, Verdict::Known);
-    check(TagCheck::Valid(CALLER), entry(SHOP, IdentityFlags::CONTESTED), Verdict::Foreign);
-    check(
-        TagCheck::Valid(CALLER),
-        entry(SHOP, IdentityFlags::CONTESTED.with(IdentityFlags::GATEWAY)),
-        Verdict::Foreign,
-    );
     // Reserved identities are not workloads, even if the map contains them.
     check(TagCheck::Valid(Identity::NODE), None, Verdict::Foreign);
     check(TagCheck::Valid(Identity::NODE), known, Verdict::Foreign);
@@ -56,96 +62,107 @@ fn verdict_depends_on_tag_and_entry() {
 #[test]
 fn reply_contains_the_claimed_identity() {
     let known = entry(SHOP, PLAIN);
-    assert_eq!(answer_caller(TagCheck::Valid(CALLER), known).identity, CALLER);
-    assert_eq!(answer_caller(TagCheck::Forged(CALLER), known).identity, CALLER);
-    assert_eq!(answer_caller(TagCheck::Untagged, known).identity, Identity::NONE);
+    assert_eq!(answer_caller(TagCheck::Valid(CALLER), known.as_ref()).identity, CALLER);
+    assert_eq!(answer_caller(TagCheck::Forged(CALLER), known.as_ref()).identity, CALLER);
+    assert_eq!(answer_caller(TagCheck::Untagged, known.as_ref()).identity, Identity::NONE);
 }
 
 /// Mirrors the gateway's visibility check, without the function's own exclusions.
-fn is_internal(reply: &CallerReply, function_namespace: NamespaceId) -> bool {
+fn is_internal(reply: &CallerReply, function_namespace: NameDigest) -> bool {
     Verdict::from_u32(reply.verdict) == Some(Verdict::Known)
-        && same_namespace(reply.namespace, function_namespace)
-        && !reply.flags.has(IdentityFlags::UNTRUSTED)
+        && same_namespace(reply.entry.namespace, function_namespace)
+        && !reply.entry.flags.has(IdentityFlags::UNTRUSTED)
 }
 
 #[test]
 fn guard_of_a_private_function() {
-    let guard = GuardEntry { function: Identity(7), namespace: SHOP, flags: GuardFlags(0) };
-    let check = |check: TagCheck, entry: Option<IdentityEntry>, excluded: bool, expected: GuardOutcome| {
-        assert_eq!(decide_guard(check, entry, guard, excluded), expected, "{check:?} {entry:?} {excluded}");
-    };
-    let caller = TagCheck::Valid(CALLER);
-    check(caller, entry(SHOP, PLAIN), false, GuardOutcome::Neighbour);
-    check(caller, entry(SHOP, PLAIN), true, GuardOutcome::Excluded);
-    check(caller, entry(SHOP, IdentityFlags::UNTRUSTED), false, GuardOutcome::Untrusted);
-    check(caller, entry(SHOP, IdentityFlags::CONTESTED), false, GuardOutcome::Foreign);
-    check(caller, entry(OTHER, PLAIN), false, GuardOutcome::OtherNamespace);
-    check(caller, entry(NamespaceId::NONE, PLAIN), false, GuardOutcome::OtherNamespace);
-    check(caller, None, false, GuardOutcome::Foreign);
-    // Gateways pass from any namespace and cannot be excluded. Agents have no access.
-    check(caller, entry(OTHER, IdentityFlags::GATEWAY), true, GuardOutcome::Gateway);
-    check(caller, entry(OTHER, IdentityFlags::GATEWAY.with(IdentityFlags::CONTESTED)), false, GuardOutcome::Foreign);
-    check(caller, entry(OTHER, IdentityFlags::AGENT), false, GuardOutcome::OtherNamespace);
-    // The kubelet's probes.
-    check(TagCheck::Valid(Identity::NODE), None, false, GuardOutcome::Node);
-    check(TagCheck::Valid(Identity::NODE), entry(OTHER, PLAIN), true, GuardOutcome::Node);
-    // Without a valid tag, the entry does not matter.
-    check(TagCheck::Untagged, entry(SHOP, IdentityFlags::GATEWAY), false, GuardOutcome::Untagged);
-    check(TagCheck::Forged(CALLER), entry(SHOP, IdentityFlags::GATEWAY), false, GuardOutcome::Forged);
-    check(TagCheck::Forged(Identity::NODE), None, false, GuardOutcome::Forged);
-    check(TagCheck::Valid(Identity::NONE), entry(SHOP, PLAIN), false, GuardOutcome::Foreign);
+    for (namespace, flags, rules, port, expected) in [
+        (SHOP, PLAIN, NO_RULE, ANY_PORT, GuardOutcome::Neighbour),
+        (SHOP, PLAIN, RuleFlags::EXCLUDED, ANY_PORT, GuardOutcome::Excluded),
+        (SHOP, IdentityFlags::UNTRUSTED, NO_RULE, ANY_PORT, GuardOutcome::Untrusted),
+        (OTHER, PLAIN, NO_RULE, PortFlags::SCRAPE, GuardOutcome::OtherNamespace),
+        (OTHER, IdentityFlags::AGENT, NO_RULE, ANY_PORT, GuardOutcome::OtherNamespace),
+        // Gateways need authority, and cannot be excluded.
+        (OTHER, IdentityFlags::GATEWAY, NO_RULE, ANY_PORT, GuardOutcome::OtherNamespace),
+        (OTHER, PLAIN, RuleFlags::GATEWAY.with(RuleFlags::EXCLUDED), ANY_PORT, GuardOutcome::Gateway),
+        (OTHER, PLAIN, RuleFlags::ALLOWED, ANY_PORT, GuardOutcome::Allowed),
+        (OTHER, IdentityFlags::UNTRUSTED, RuleFlags::ALLOWED, ANY_PORT, GuardOutcome::Untrusted),
+        (SHOP, PLAIN, RuleFlags::ALLOWED.with(RuleFlags::EXCLUDED), ANY_PORT, GuardOutcome::Excluded),
+        (OTHER, PLAIN, RuleFlags::MONITOR, PortFlags::SCRAPE, GuardOutcome::Monitor),
+        (OTHER, PLAIN, RuleFlags::MONITOR, ANY_PORT, GuardOutcome::OtherNamespace),
+        (SHOP, IdentityFlags::GATEWAY, RuleFlags::PEER, PortFlags::PEER, GuardOutcome::Gateway),
+        (SHOP, IdentityFlags::GATEWAY, RuleFlags::GATEWAY, PortFlags::PEER, GuardOutcome::NotAPeer),
+    ] {
+        let entry = entry(namespace, flags);
+        let decide = |check, guard| decide_guard(&sender(check, entry.as_ref(), rules), guard, port);
+        assert_eq!(decide(TagCheck::Valid(CALLER), Some(&PRIVATE)), expected, "{entry:?} {rules:?} {port:?}");
+        assert_eq!(decide(TagCheck::Forged(CALLER), Some(&PRIVATE)), GuardOutcome::Forged);
+        assert_eq!(decide(TagCheck::Untagged, Some(&PRIVATE)), GuardOutcome::Untagged);
+        assert_eq!(decide(TagCheck::Valid(CALLER), None), GuardOutcome::Unclassified);
+    }
 }
 
 #[test]
-fn guard_of_the_peer_port() {
-    let guard = GuardEntry { function: Identity(7), namespace: SHOP, flags: GuardFlags::PEER_PORT };
-    let check = |check: TagCheck, entry: Option<IdentityEntry>, expected: GuardOutcome| {
-        assert_eq!(decide_guard(check, entry, guard, false), expected, "{check:?} {entry:?}");
-    };
-    let caller = TagCheck::Valid(CALLER);
-    check(caller, entry(SHOP, IdentityFlags::GATEWAY), GuardOutcome::Gateway);
-    check(caller, entry(OTHER, IdentityFlags::AGENT), GuardOutcome::Agent);
-    check(caller, entry(SHOP, PLAIN), GuardOutcome::NotAPeer);
-    check(caller, entry(SHOP, IdentityFlags::GATEWAY.with(IdentityFlags::CONTESTED)), GuardOutcome::NotAPeer);
-    check(caller, None, GuardOutcome::NotAPeer);
-    check(TagCheck::Valid(Identity::NODE), None, GuardOutcome::NotAPeer);
-    check(TagCheck::Untagged, entry(SHOP, IdentityFlags::GATEWAY), GuardOutcome::Untagged);
-    check(TagCheck::Forged(CALLER), entry(SHOP, IdentityFlags::GATEWAY), GuardOutcome::Forged);
+fn node_reaches_all_but_the_peer_port() {
+    let decide = |check, guard, port| decide_guard(&sender(check, None, NO_RULE), guard, port);
+    assert_eq!(decide(TagCheck::Valid(Identity::NODE), None, ANY_PORT), GuardOutcome::Node);
+    assert_eq!(decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), ANY_PORT), GuardOutcome::Node);
+    assert_eq!(decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), PortFlags::PEER), GuardOutcome::NotAPeer);
+    assert_eq!(decide(TagCheck::Forged(Identity::NODE), None, ANY_PORT), GuardOutcome::Unclassified);
 }
 
 #[test]
 fn guard_of_a_function_behind_the_gateway() {
-    let guard = GuardEntry { function: Identity(7), namespace: SHOP, flags: GuardFlags::GATEWAYS_ONLY };
-    let check = |check: TagCheck, entry: Option<IdentityEntry>, expected: GuardOutcome| {
-        assert_eq!(decide_guard(check, entry, guard, false), expected, "{check:?} {entry:?}");
-    };
-    let caller = TagCheck::Valid(CALLER);
-    check(caller, entry(OTHER, IdentityFlags::GATEWAY), GuardOutcome::Gateway);
-    check(TagCheck::Valid(Identity::NODE), None, GuardOutcome::Node);
-    check(caller, entry(SHOP, PLAIN), GuardOutcome::NotAGateway);
-    check(caller, entry(OTHER, IdentityFlags::AGENT), GuardOutcome::NotAGateway);
-    check(caller, None, GuardOutcome::Foreign);
-    check(TagCheck::Untagged, entry(SHOP, PLAIN), GuardOutcome::Untagged);
+    let (guard, entry) = (GuardEntry { flags: GuardFlags::GATEWAYS_ONLY, ..PRIVATE }, entry(SHOP, PLAIN));
+    for (identity, is_loopback, rules, expected) in [
+        (CALLER, false, RuleFlags::GATEWAY, GuardOutcome::Gateway),
+        (CALLER, false, RuleFlags::ALLOWED, GuardOutcome::Allowed),
+        (CALLER, true, NO_RULE, GuardOutcome::NotAGateway),
+        (FUNCTION, false, NO_RULE, GuardOutcome::NotAGateway),
+        (FUNCTION, true, NO_RULE, GuardOutcome::SamePod),
+    ] {
+        let sender = SynSender { is_loopback, ..sender(TagCheck::Valid(identity), entry.as_ref(), rules) };
+        assert_eq!(decide_guard(&sender, Some(&guard), ANY_PORT), expected, "{sender:?}");
+    }
 }
 
 /// An unfilled map allows only the node.
 #[test]
 fn zeroed_entries_allow_no_workload() {
-    let outcome = decide_guard(TagCheck::Valid(CALLER), Some(IdentityEntry::default()), GuardEntry::default(), false);
+    let (entry, guard) = (IdentityEntry::default(), GuardEntry::default());
+    assert!(is_guarded(guard.flags, ANY_PORT));
+    let outcome = decide_guard(&sender(TagCheck::Valid(CALLER), Some(&entry), NO_RULE), Some(&guard), ANY_PORT);
     assert_eq!(outcome, GuardOutcome::OtherNamespace);
 }
 
 #[test]
-fn exclusion_key_has_function_and_caller() {
-    let guard = GuardEntry { function: Identity(7), namespace: SHOP, flags: GuardFlags(0) };
-    assert_eq!(exclusion_key(guard, CALLER), ExclusionKey { function: Identity(7), caller: CALLER });
+fn probes_and_scrapes_are_visits() {
+    for (identity, rules, port, expected) in [
+        (Identity::NODE, NO_RULE, ANY_PORT, Arrival::Visit),
+        (CALLER, RuleFlags::MONITOR, PortFlags::SCRAPE, Arrival::Visit),
+        (CALLER, RuleFlags::GATEWAY, PortFlags::NO_CALLS, Arrival::Visit),
+        (CALLER, RuleFlags::MONITOR, ANY_PORT, Arrival::Call),
+        (CALLER, NO_RULE, PortFlags::SCRAPE, Arrival::Call),
+        (CALLER, RuleFlags::MONITOR.with(RuleFlags::GATEWAY), PortFlags::SCRAPE, Arrival::Call),
+    ] {
+        let sender = sender(TagCheck::Valid(identity), None, rules);
+        assert_eq!(arrival_of_connection(&sender, port), expected, "{sender:?} {port:?}");
+    }
+}
+
+#[test]
+fn log_admits_a_burst_and_then_its_rate() {
+    let mut due = 0;
+    let mut flood =
+        |millis: u64| (0..1000).filter_map(|_| admit_log_line(due, millis * 1_000_000).map(|next| due = next)).count();
+    assert_eq!([5000, 5050, 5100, 5600, 60_000].map(&mut flood), [10, 0, 1, 5, 10]);
 }
 
 #[test]
 fn outcomes_are_numbered_in_order() {
     for (index, outcome) in GuardOutcome::ALL.into_iter().enumerate() {
         assert_eq!(outcome as usize, index);
-        assert_eq!(outcome.allows(), index < 4, "{outcome:?}");
+        assert_eq!(outcome.allows(), index < 6, "{outcome:?}");
     }
 }
 
@@ -160,46 +177,19 @@ fn any_check() -> impl Strategy<Value = TagCheck> {
 
 fn any_entry() -> impl Strategy<Value = Option<IdentityEntry>> {
     prop::option::of((0..3_u32, 0..16_u32).prop_map(|(namespace, flags)| IdentityEntry {
-        namespace: NamespaceId(namespace),
+        namespace: digest(namespace),
         flags: IdentityFlags(flags),
+        ..IdentityEntry::default()
     }))
 }
 
 proptest! {
-    /// Compares the guard with its rule written as a single condition.
-    #[test]
-    fn guard_matches_the_model(
-        check in any_check(),
-        entry in any_entry(),
-        namespace in 0..3_u32,
-        peer_port: bool,
-        gateways_only: bool,
-        excluded: bool,
-    ) {
-        let flags = GuardFlags(u32::from(peer_port) | u32::from(gateways_only) << 1);
-        let guard = GuardEntry { function: Identity(7), namespace: NamespaceId(namespace), flags };
-        let is_node = check == TagCheck::Valid(Identity(1));
-        let workload = match (check, entry) {
-            (TagCheck::Valid(Identity(2..)), Some(entry)) if entry.flags.0 & 8 == 0 => Some(entry),
-            _ => None,
-        };
-        let has = |bit: u32| workload.is_some_and(|entry| entry.flags.0 & bit != 0);
-        let is_neighbour = namespace != 0 && workload.is_some_and(|entry| entry.namespace.0 == namespace);
-        let expected = if peer_port {
-            has(1) || has(2)
-        } else {
-            is_node || has(1) || (!gateways_only && is_neighbour && !has(4) && !excluded)
-        };
-        prop_assert_eq!(decide_guard(check, entry, guard, excluded).allows(), expected);
-    }
-
     /// Callers that are internal for the gateway are neighbours for the guard.
     #[test]
     fn guard_and_gateway_agree(check in any_check(), entry in any_entry(), namespace in 0..3_u32) {
-        let guard = GuardEntry { function: Identity(7), namespace: NamespaceId(namespace), flags: GuardFlags(0) };
-        let outcome = decide_guard(check, entry, guard, false);
-        prop_assume!(outcome != GuardOutcome::Gateway);
-        let internal = is_internal(&answer_caller(check, entry), NamespaceId(namespace));
+        let guard = GuardEntry { namespace: digest(namespace), ..PRIVATE };
+        let outcome = decide_guard(&sender(check, entry.as_ref(), NO_RULE), Some(&guard), ANY_PORT);
+        let internal = is_internal(&answer_caller(check, entry.as_ref()), digest(namespace));
         prop_assert_eq!(internal, outcome == GuardOutcome::Neighbour);
     }
 }

@@ -1,11 +1,10 @@
 //! `cgroup_skb/ingress`: counts what arrives for a pod that may be frozen, and reports the first arrival for a frozen
-//! one. Attached only to such pods, beside the guard. Connections that the guard drops do not count.
+//! one. Attached only to such pods. Connections that the guard drops do not count.
 
 use aya_ebpf::bindings::__sk_buff;
-use aya_ebpf::helpers::generated::bpf_skb_ancestor_cgroup_id;
 use aya_ebpf::macros::cgroup_skb;
 use aya_ebpf::programs::SkBuffContext;
-use slimfaas_ebpf::contract::{CGROUP_LEVELS, VisitKey};
+use slimfaas_ebpf::contract::PortFlags;
 use slimfaas_ebpf::policy::{self, Arrival};
 
 use super::{guard, maps};
@@ -15,8 +14,8 @@ const PASS: i32 = 1;
 #[cgroup_skb(ingress)]
 pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
     let packet = context.skb.skb;
-    let pod = freezable(packet);
-    if pod != NO_POD
+    let pod = guard::find_pod(packet, |cgroup| maps::ARRIVALS.get_ptr(cgroup).is_some());
+    if pod != guard::NO_POD
         && let Some(arrival) = classify(packet, pod)
     {
         // The agent freezes a pod, and then reads the counters once more. So they change before this program reads
@@ -27,33 +26,12 @@ pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
     PASS
 }
 
-/// No cgroup has this number.
-const NO_POD: u64 = 0;
-
-/// The pod that the packet is for, by the cgroups in which the socket was created. Returns a plain number, since older
-/// verifiers would go through the rest of the program once for each level with a pointer.
-#[inline(always)]
-fn freezable(packet: *mut __sk_buff) -> u64 {
-    for level in 0..CGROUP_LEVELS {
-        // SAFETY: the context pointer is valid; the helper takes any number.
-        let cgroup = unsafe { bpf_skb_ancestor_cgroup_id(packet, level) };
-        if cgroup == 0 {
-            break;
-        }
-        if maps::ARRIVALS.get_ptr(cgroup).is_some() {
-            return cgroup;
-        }
-    }
-    NO_POD
-}
-
 /// Classifies a packet. Returns `None` if the pod need not react to it.
 #[inline(always)]
 fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     // Datagrams, and what the guard could not read either.
     let Some(segment) = guard::read(packet) else { return Some(Arrival::Data) };
-    let ports = u32::from_ne_bytes(guard::load::<4>(packet, segment.starts_at())?);
-    let visit = VisitKey { source: guard::source_address(packet)?, ports };
+    let visit = guard::connection(packet, pod, segment)?;
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let socket = unsafe { (*packet).__bindgen_anon_2.sk };
     if policy::opens_connection(segment.flags) {
@@ -63,14 +41,15 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
         // Read before the long tag check: older verifiers cannot prune states that hold a socket pointer.
         // SAFETY: not null, and the kernel allows this field to be read.
         let port = unsafe { (*socket).src_port } as u16;
-        let check = guard::check(packet, segment);
-        if !guard::allows(pod, port, check) {
+        let sender = guard::sender(packet, pod, segment);
+        let port = maps::port(pod, port);
+        if guard::is_guarded(pod, port) && !policy::decide_guard(&sender, maps::guard(pod), port).allows() {
             return None;
         }
-        let arrival = policy::arrival_of_connection(check);
+        let arrival = policy::arrival_of_connection(&sender, port);
         // Losing an entry makes a visit count as data, or the other way round; both thaw the pod.
         let _lost = match arrival {
-            Arrival::Visit => maps::VISITS.insert(visit, 1_u8, 0),
+            Arrival::Visit => maps::VISITS.insert(visit, u8::from(!sender.is_node()), 0),
             _ => maps::VISITS.remove(visit),
         };
         return Some(arrival);
@@ -82,8 +61,17 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     if maps::VISITS.get_ptr(visit).is_some() {
         return Some(Arrival::Visit);
     }
-    // Data without a connection, which anybody can send past the guard. A handshake began with a SYN, which has counted.
-    (!guard::is_listening(socket)).then_some(Arrival::Data)
+    // Data without a connection, which any client can send. A handshake began with a SYN, which has counted.
+    if guard::is_listening(socket) {
+        return None;
+    }
+    // A collector's connection may be older than this program.
+    // SAFETY: not null, and the kernel allows this field to be read.
+    if !socket.is_null() && maps::port(pod, unsafe { (*socket).src_port } as u16).has(PortFlags::NO_CALLS) {
+        let _lost = maps::VISITS.insert(visit, 1_u8, 0);
+        return Some(Arrival::Visit);
+    }
+    Some(Arrival::Data)
 }
 
 #[inline(always)]

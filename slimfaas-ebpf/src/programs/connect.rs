@@ -3,7 +3,7 @@
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
-use slimfaas_ebpf::contract::Identity;
+use slimfaas_ebpf::contract::{ANONYMOUS_PRIORITY, Identity};
 use slimfaas_ebpf::tag::TagCheck;
 
 use super::{cgroup, maps};
@@ -30,7 +30,9 @@ fn remember_identity(context: &SockAddrContext) -> i32 {
     if kind != SOCK_STREAM || protocol != IPPROTO_TCP || socket.is_null() {
         return PROCEED;
     }
-    let identity = cgroup::identity_of_current_process();
+    // SAFETY: the socket is not null, and the kernel allows this field to be read.
+    let is_anonymous = unsafe { (*socket).priority } == ANONYMOUS_PRIORITY;
+    let identity = if is_anonymous { Identity::NONE } else { cgroup::identity_of_current_process() };
     // Unidentified processes need no storage, unless they use a socket with an identity.
     if identity != Identity::NONE || maps::socket_tag(socket).is_some() {
         maps::keep_socket_tag(socket, TagCheck::Valid(identity).store());

@@ -1,5 +1,5 @@
-//! `cgroup_skb/ingress`: drops SYNs to guarded ports unless their tag allows the connection. The program runs for every
-//! packet to the sockets of a pod; for established connections it only reads the socket's state.
+//! `cgroup_skb/ingress`: drops SYNs to guarded and unclassified pods unless their tag allows the connection. The
+//! program runs for every packet to every pod; for established connections it only reads the socket's state.
 
 use core::ptr;
 
@@ -7,8 +7,11 @@ use aya_ebpf::bindings::{__sk_buff, bpf_sock};
 use aya_ebpf::helpers::generated::{bpf_skb_ancestor_cgroup_id, bpf_skb_load_bytes};
 use aya_ebpf::macros::cgroup_skb;
 use aya_ebpf::programs::SkBuffContext;
-use slimfaas_ebpf::contract::{CGROUP_LEVELS, GuardEntry, GuardKey, OPTIONS_LEN_MAX, SourceAddress};
-use slimfaas_ebpf::policy::{self, GuardOutcome};
+use slimfaas_ebpf::contract::{
+    CGROUP_LEVELS, ConnectionKey, DenialKey, Identity, KernelSetting, OPTIONS_LEN_MAX, PortFlags, RuleFlags, SocketTag,
+    SourceAddress,
+};
+use slimfaas_ebpf::policy::{self, GuardOutcome, SynSender};
 use slimfaas_ebpf::segment::{Segment, read_segment};
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
@@ -18,6 +21,10 @@ const PASS: i32 = 1;
 const DROP: i32 = 0;
 /// The state of a listening socket.
 const TCP_LISTEN: u32 = 10;
+/// The index of the loopback interface in every network namespace.
+const LOOPBACK: u32 = 1;
+/// No cgroup has this number.
+pub(super) const NO_POD: u64 = 0;
 
 #[cgroup_skb(ingress)]
 pub(crate) fn guard_ingress(context: SkBuffContext) -> i32 {
@@ -37,64 +44,82 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
     let packet = context.skb.skb;
     // SAFETY: not null, and the kernel allows this field to be read.
     let port = unsafe { (*socket).src_port } as u16;
-    let Some(guard) = guard_of(packet, port) else { return PASS };
-    // Unreadable packets are dropped.
-    let Some(segment) = read(packet) else { return conclude(context, port, GuardOutcome::Untagged) };
+    let pod = find_pod(packet, |cgroup| maps::GUARDS.get_ptr(cgroup).is_some());
+    if !is_guarded(pod, maps::port(pod, port)) {
+        return PASS;
+    }
+    let Some(segment) = read(packet) else { return DROP };
     if !policy::opens_connection(segment.flags) {
-        return PASS;
+        // An ACK with a valid SYN cookie opens a connection without a SYN, and all pods of a node share the secret of
+        // the cookies. So only handshakes whose SYN has passed may continue.
+        let is_admitted = connection(packet, pod, segment).is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some());
+        return if is_admitted { PASS } else { DROP };
     }
-    let check = check(packet, segment);
-    if let TagCheck::Forged(_) = check
-        && let Some(address) = source_address(packet)
-    {
-        maps::count_forger(address);
-    }
-    conclude(context, port, decide(check, guard))
-}
-
-#[inline(always)]
-fn decide(check: TagCheck, guard: GuardEntry) -> GuardOutcome {
-    policy::decide_guard(check, maps::known(check), guard, maps::excluded(guard, check))
-}
-
-/// Whether the guard lets a SYN with this tag through to a pod.
-#[inline(always)]
-pub(super) fn allows(pod: u64, port: u16, check: TagCheck) -> bool {
-    let key = GuardKey { cgroup: pod, port, reserved_a: 0, reserved_b: 0 };
-    // SAFETY: words of four bytes; the agent replaces the whole element.
-    unsafe { maps::GUARDS.get(key) }.is_none_or(|guard| decide(check, *guard).allows())
-}
-
-#[inline(always)]
-fn conclude(context: &SkBuffContext, port: u16, outcome: GuardOutcome) -> i32 {
+    let sender = sender(packet, pod, segment);
+    let outcome = policy::decide_guard(&sender, maps::guard(pod), maps::port(pod, port));
     maps::count_outcome(outcome);
+    let Some(connection) = connection(packet, pod, segment) else { return DROP };
     if outcome.allows() {
-        return PASS;
+        // The caller retransmits a SYN that could not be recorded.
+        return if maps::ADMITTED.insert(connection, 1_u8, 0).is_ok() { PASS } else { DROP };
     }
-    log::dropped(context, port, outcome);
+    record_denial(&connection, port, sender.check, outcome);
+    log::dropped(context, connection.source, port, outcome);
     DROP
 }
 
-/// The guard of a port, by the cgroups in which the listening socket was created.
+/// Returns whether SYNs to a port are checked. Unclassified pods are closed only while an agent renews the deadline,
+/// so that a node without a working agent can still start other workloads.
 #[inline(always)]
-fn guard_of(packet: *mut __sk_buff, port: u16) -> Option<GuardEntry> {
-    for level in 0..CGROUP_LEVELS {
-        // SAFETY: the context pointer is valid; the helper takes any number.
-        let cgroup = unsafe { bpf_skb_ancestor_cgroup_id(packet, level) };
-        if cgroup == 0 {
-            break;
-        }
-        let key = GuardKey { cgroup, port, reserved_a: 0, reserved_b: 0 };
-        // SAFETY: words of four bytes; the agent replaces the whole element.
-        if let Some(guard) = unsafe { maps::GUARDS.get(key) } {
-            return Some(*guard);
-        }
+pub(super) fn is_guarded(pod: u64, port: PortFlags) -> bool {
+    match maps::guard(pod) {
+        Some(guard) => policy::is_guarded(guard.flags, port),
+        None => maps::now() < maps::setting(KernelSetting::HoldUntil),
     }
-    None
 }
 
 #[inline(always)]
-pub(super) fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
+pub(super) fn sender(packet: *mut __sk_buff, pod: u64, segment: Segment) -> SynSender<'static> {
+    let check = check(packet, segment);
+    let entry = maps::known(check);
+    let rules = entry.map_or(RuleFlags(0), |entry| maps::rules(pod, entry));
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    SynSender { check, entry, rules, is_loopback: unsafe { (*packet).ifindex } == LOOPBACK }
+}
+
+#[inline(always)]
+fn record_denial(connection: &ConnectionKey, port: u16, check: TagCheck, outcome: GuardOutcome) {
+    if let TagCheck::Forged(_) = check {
+        maps::count_forger(connection.source);
+    }
+    let Some(guard) = maps::guard(connection.pod) else { return };
+    let caller = if let TagCheck::Valid(identity) = check { identity } else { Identity::NONE };
+    let key = DenialKey { function: guard.function, caller, port, outcome: outcome as u16 };
+    maps::count_denial(key, connection.source);
+}
+
+/// Finds the pod that a packet is for, among the cgroups in which its socket was created. Returns a plain number, since
+/// older verifiers would go through the rest of the program once for each level with a pointer.
+#[inline(always)]
+pub(super) fn find_pod(packet: *mut __sk_buff, is_pod: impl Fn(u64) -> bool) -> u64 {
+    for level in 0..CGROUP_LEVELS {
+        // SAFETY: the context pointer is valid; the helper takes any number.
+        let cgroup = unsafe { bpf_skb_ancestor_cgroup_id(packet, level) };
+        if cgroup == NO_POD || is_pod(cgroup) {
+            return cgroup;
+        }
+    }
+    NO_POD
+}
+
+#[inline(always)]
+pub(super) fn connection(packet: *mut __sk_buff, pod: u64, segment: Segment) -> Option<ConnectionKey> {
+    let ports = u32::from_ne_bytes(load::<4>(packet, segment.starts_at())?).into();
+    Some(ConnectionKey { pod, source: source_address(packet)?, ports })
+}
+
+#[inline(always)]
+fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, bytes.as_mut_ptr().cast(), N as u32) };
@@ -123,7 +148,7 @@ fn forget(scratch: *mut u64, number: usize) -> usize {
 }
 
 #[inline(always)]
-pub(super) fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
+fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
     let (Some(keys), Some(options), Some(scratch)) =
         (maps::keys(), maps::OPTIONS.get_ptr_mut(0), maps::SCRATCH.get_ptr_mut(0))
     else {
@@ -139,7 +164,9 @@ pub(super) fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
         // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
         if result == 0 { tag::find(unsafe { &*options }, len as usize, forget) } else { TagOption::Nothing }
     };
-    tag::verify(found, segment.sequence, keys)
+    let SocketTag { identity, check } = tag::verify(found, segment.sequence, keys).store();
+    let forget = |word: u32| forget(word as usize) as u32;
+    TagCheck::load(SocketTag { identity: Identity(forget(identity.0)), check: forget(check) })
 }
 
 /// Returns `len`, a multiple of four from 4 to 64, in a form that older verifiers recognize as not zero. They do not
@@ -152,7 +179,7 @@ fn plainly_some(len: u32) -> u32 {
 }
 
 #[inline(always)]
-pub(super) fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
+fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
     let [first] = load::<1>(packet, 0)?;
     if first >> 4 == 6 {
         let word = |at| load::<4>(packet, at).map(u32::from_ne_bytes);

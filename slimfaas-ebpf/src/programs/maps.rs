@@ -3,20 +3,23 @@
 use core::ffi::c_void;
 use core::ptr;
 
-use aya_ebpf::bindings::{BPF_SK_STORAGE_GET_F_CREATE, bpf_sock};
-use aya_ebpf::btf_maps::{HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage};
-use aya_ebpf::helpers::generated::bpf_sk_storage_get;
+use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_SK_STORAGE_GET_F_CREATE, bpf_sock};
+use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage};
+use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_sk_storage_get};
 use aya_ebpf::macros::btf_map;
 use slimfaas_ebpf::contract::{
-    Arrivals, CGROUPS_MAX, Counter, EXCLUSIONS_MAX, ExclusionKey, FORGERS_MAX, FREEZABLE_MAX, GUARDS_MAX, GuardEntry,
-    GuardKey, Identity, IdentityEntry, KNOWN_MAX, OPTIONS_ROOM, SocketTag, SourceAddress, THAWS_BYTES, TagKeys,
-    VISITS_MAX, VisitKey,
+    ADMITTED_MAX, Arrivals, CGROUPS_MAX, ConnectionKey, Counter, DENIALS_MAX, DenialEntry, DenialKey, FORGERS_MAX,
+    FREEZABLE_MAX, GUARDS_MAX, GuardEntry, Identity, IdentityEntry, KNOWN_MAX, KernelSetting, OPTIONS_ROOM,
+    PORTS_PER_POD, PortFlags, PortKey, RULES_PER_POD, RuleFlags, RuleKey, SocketTag, SourceAddress, THAWS_BYTES,
+    TagKeys, VISITS_MAX,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome};
 use slimfaas_ebpf::tag::TagCheck;
 
 const OUTCOMES: u32 = GuardOutcome::ALL.len() as u32;
 const COUNTERS_LEN: usize = GuardOutcome::ALL.len() + Counter::ALL.len();
+/// Flag of large maps that are mostly empty, so that only their entries take memory.
+const SPARSE: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map]
 pub(crate) static CGROUPS: HashMap<u64, Identity, { CGROUPS_MAX as usize }> = HashMap::new();
@@ -24,11 +27,22 @@ pub(crate) static CGROUPS: HashMap<u64, Identity, { CGROUPS_MAX as usize }> = Ha
 #[btf_map]
 pub(crate) static POD_LEVELS: PerCpuArray<u32, 1> = PerCpuArray::new();
 #[btf_map]
-static KNOWN: HashMap<Identity, IdentityEntry, { KNOWN_MAX as usize }> = HashMap::new();
+static KNOWN: HashMap<Identity, IdentityEntry, { KNOWN_MAX as usize }, SPARSE> = HashMap::new();
 #[btf_map]
-pub(crate) static GUARDS: HashMap<GuardKey, GuardEntry, { GUARDS_MAX as usize }> = HashMap::new();
+pub(crate) static GUARDS: HashMap<u64, GuardEntry, { GUARDS_MAX as usize }> = HashMap::new();
 #[btf_map]
-static EXCLUSIONS: HashMap<ExclusionKey, u8, { EXCLUSIONS_MAX as usize }> = HashMap::new();
+static PORTS: HashMap<PortKey, PortFlags, { (GUARDS_MAX * PORTS_PER_POD) as usize }, SPARSE> = HashMap::new();
+#[btf_map]
+static RULES: HashMap<RuleKey, RuleFlags, { (GUARDS_MAX * RULES_PER_POD) as usize }, SPARSE> = HashMap::new();
+#[btf_map]
+static SETTINGS: Array<u64, 2> = Array::new();
+#[btf_map]
+static DENIALS: LruHashMap<DenialKey, DenialEntry, { DENIALS_MAX as usize }> = LruHashMap::new();
+#[btf_map]
+pub(crate) static ADMITTED: LruHashMap<ConnectionKey, u8, { ADMITTED_MAX as usize }> = LruHashMap::new();
+/// State of the log's rate limit; see `policy::admit_log_line`.
+#[btf_map]
+pub(crate) static LOG_DUE: Array<u64, 1> = Array::new();
 #[btf_map]
 static KEYS: HashMap<u32, TagKeys, 1> = HashMap::new();
 #[btf_map]
@@ -44,7 +58,7 @@ pub(crate) static FROZEN: HashMap<u64, u32, { FREEZABLE_MAX as usize }> = HashMa
 #[btf_map]
 pub(crate) static THAWS: RingBuf<u64, { THAWS_BYTES as usize }> = RingBuf::new();
 #[btf_map]
-pub(crate) static VISITS: LruHashMap<VisitKey, u8, { VISITS_MAX as usize }> = LruHashMap::new();
+pub(crate) static VISITS: LruHashMap<ConnectionKey, u8, { VISITS_MAX as usize }> = LruHashMap::new();
 /// The options of the current packet. Older verifiers allow variable offsets in map values, but not on the stack.
 #[btf_map]
 pub(crate) static OPTIONS: PerCpuArray<[u8; OPTIONS_ROOM], 1> = PerCpuArray::new();
@@ -61,18 +75,40 @@ pub(crate) fn keys() -> Option<&'static TagKeys> {
 
 /// The caller's entry in the map of known workloads.
 #[inline(always)]
-pub(crate) fn known(check: TagCheck) -> Option<IdentityEntry> {
+pub(crate) fn known(check: TagCheck) -> Option<&'static IdentityEntry> {
     let identity = policy::identity_to_look_up(check)?;
-    // SAFETY: both fields are words of four bytes; the agent replaces the whole element.
-    unsafe { KNOWN.get(identity) }.copied()
+    // SAFETY: all fields are words of four bytes; the agent replaces the whole element.
+    unsafe { KNOWN.get(identity) }
 }
 
 #[inline(always)]
-pub(crate) fn excluded(guard: GuardEntry, check: TagCheck) -> bool {
-    match policy::identity_to_look_up(check) {
-        Some(caller) => EXCLUSIONS.get_ptr(policy::exclusion_key(guard, caller)).is_some(),
-        None => false,
-    }
+pub(crate) fn guard(pod: u64) -> Option<&'static GuardEntry> {
+    // SAFETY: all fields are words of four bytes; the agent replaces the whole element.
+    unsafe { GUARDS.get(pod) }
+}
+
+#[inline(always)]
+pub(crate) fn port(pod: u64, port: u16) -> PortFlags {
+    // SAFETY: a word of four bytes that is read once.
+    unsafe { PORTS.get(PortKey::new(pod, port)) }.copied().unwrap_or_default()
+}
+
+#[inline(always)]
+pub(crate) fn rules(pod: u64, entry: &IdentityEntry) -> RuleFlags {
+    // SAFETY: a word of four bytes that is read once.
+    policy::matching_rules(entry, |caller| unsafe { RULES.get(RuleKey { pod, caller }) }.copied().unwrap_or_default())
+}
+
+#[inline(always)]
+pub(crate) fn setting(setting: KernelSetting) -> u64 {
+    SETTINGS.get(setting as u32).copied().unwrap_or(0)
+}
+
+/// Returns the time in nanoseconds of `CLOCK_MONOTONIC`, as the maps hold it.
+#[inline(always)]
+pub(crate) fn now() -> u64 {
+    // SAFETY: the helper has no arguments.
+    unsafe { bpf_ktime_get_ns() }
 }
 
 #[inline(always)]
@@ -127,5 +163,17 @@ pub(crate) fn count_forger(address: SourceAddress) {
     } else {
         // Fails if another CPU was faster or the map is full; losing one is harmless.
         let _lost = FORGERS.insert(address, 1_u64, 0);
+    }
+}
+
+/// Counts a dropped SYN. Concurrent updates may lose one.
+#[inline(always)]
+pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
+    let first = DenialEntry { count: 1, at: now(), source };
+    if let Some(entry) = DENIALS.get_ptr_mut(key) {
+        // SAFETY: map elements stay writable while the program runs.
+        unsafe { *entry = DenialEntry { count: (*entry).count + 1, ..first } };
+    } else {
+        let _lost = DENIALS.insert(key, first, 0);
     }
 }

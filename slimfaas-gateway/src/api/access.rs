@@ -2,9 +2,11 @@
 
 use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::visibility;
+use slimfaas_table::view::Function;
 
 use super::Api;
 
@@ -16,11 +18,50 @@ pub(super) fn status_access(api: &Api, request: &OwnRequest<'_>) -> Access {
     }
 }
 
+/// Returns whether `SlimFaas__HidePrivateFunctions` applies to the request: it is set, and the request has no role.
+pub(super) fn hides_private(api: &Api, request: &OwnRequest<'_>) -> bool {
+    request.hides_private() && status_access(api, request) == Access::None
+}
+
+/// The reader of a status or wake route.
+pub(super) enum Audience {
+    /// Sees everything.
+    Unrestricted,
+    /// Sees the public functions and jobs, and those to which the caller is internal.
+    Restricted(Caller),
+}
+
+impl Audience {
+    pub(super) async fn of(api: &Api, request: &OwnRequest<'_>) -> Self {
+        if hides_private(api, request) { Self::Restricted(request.caller().await) } else { Self::Unrestricted }
+    }
+
+    pub(super) fn sees(&self, function: &Function) -> bool {
+        function.spec.default_visibility == Visibility::Public || self.sees_private(function)
+    }
+
+    /// Returns whether the reader sees the private parts of a function.
+    pub(super) fn sees_private(&self, function: &Function) -> bool {
+        match self {
+            Self::Unrestricted => true,
+            Self::Restricted(caller) => visibility::is_internal(caller, &function.id, &function.spec),
+        }
+    }
+
+    /// Returns whether the reader sees the private jobs of a namespace.
+    pub(super) fn sees_private_jobs(&self, namespace: &str) -> bool {
+        match self {
+            Self::Unrestricted => true,
+            Self::Restricted(caller) => visibility::is_inside(caller, namespace),
+        }
+    }
+}
+
 /// Returns the functions whose private paths the caller may call. If there is none, the route does not exist for it.
 pub(super) async fn internal_functions(api: &Api, request: &OwnRequest<'_>) -> Result<Vec<FunctionId>, Rejection> {
     let caller = request.caller().await;
     // External callers must not cause a scan of the table.
-    if caller == Caller::Outside {
+    if caller.is_external() && caller != Caller::Page {
         return Err(Rejection::NotFound);
     }
     request.pages().check_administration(request.head)?;

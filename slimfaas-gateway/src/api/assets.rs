@@ -8,13 +8,13 @@ use http::{HeaderValue, Method, Response, StatusCode, header, request};
 use slimfaas_proxy::body::Body;
 
 macro_rules! embedded {
-    ($($name:literal),* $(,)?) => {
-        &[$(($name, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard/", $name)))),*]
+    ($dir:literal: $($name:literal),* $(,)?) => {
+        &[$(($name, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name)).as_slice())),*]
     };
 }
 
 /// Name and content of each file in `slimfaas-gateway/dashboard`.
-const EMBEDDED: &[(&str, &str)] = embedded![
+const EMBEDDED: &[(&str, &[u8])] = embedded!["dashboard":
     "actions.js",
     "api.js",
     "app.js",
@@ -30,19 +30,26 @@ const EMBEDDED: &[(&str, &str)] = embedded![
     "logs.js",
     "queues.js",
     "request.js",
-    "schema.js",
     "sign-in.js",
     "stream.js",
     "style.css",
     "table.js",
-    "traffic.js"
+    "traffic.js",
+    "viewer.html",
+    "viewer.js"
 ];
 
-const MEDIA_TYPES: [(&str, &str); 4] = [
+/// Swagger UI, which the browser decompresses: that saves 1.5 MB of the binary.
+const SWAGGER_UI: &[(&str, &[u8])] =
+    embedded!["swagger-ui": "swagger-ui-bundle.js.gz", "swagger-ui.css.gz", "swagger-ui-licenses.txt"];
+
+const MEDIA_TYPES: [(&str, &str); 6] = [
     (".html", "text/html; charset=utf-8"),
     (".css", "text/css; charset=utf-8"),
     (".js", "text/javascript; charset=utf-8"),
     (".svg", "image/svg+xml"),
+    (".txt", "text/plain; charset=utf-8"),
+    (".gz", "application/gzip"),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +93,8 @@ fn read(name: &str) -> Option<Bytes> {
     {
         return Some(text);
     }
-    let (_, text) = EMBEDDED.iter().find(|(known, _)| *known == name)?;
-    Some(Bytes::from_static(text.as_bytes()))
+    let (_, content) = EMBEDDED.iter().chain(SWAGGER_UI).find(|(known, _)| *known == name)?;
+    Some(Bytes::from_static(content))
 }
 
 /// Reads a file from the source directory, so that edits need no rebuild. Blocking is acceptable in debug builds.

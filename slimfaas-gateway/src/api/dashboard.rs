@@ -3,6 +3,9 @@
 //! On the gateway's port, pages of functions have the gateway's origin, so their scripts could read a token that
 //! another page keeps there. This port serves no page but the dashboard. Everything else needs a header that no link,
 //! form or page of another origin can send.
+//!
+//! Functions are called through this port too. Their headers travel under a prefix in both directions, so that they
+//! neither receive the credentials of a sign-on proxy nor instruct that proxy or the browser.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
@@ -18,19 +21,32 @@ use super::assets::DashboardFile;
 use super::router::ApiRoute;
 use super::token::RoleTokens;
 
-/// Header that the dashboard sends with each request.
+/// Header that the dashboard sends with each request. The value `function={name}` confines it to that function.
 const FROM_DASHBOARD: HeaderName = HeaderName::from_static("slimfaas-dashboard");
 
-/// Header whose value a called function receives as `Authorization`.
-const FUNCTION_AUTHORIZATION: HeaderName = HeaderName::from_static("slimfaas-authorization");
+/// Prefix of the headers that are meant for a function, or come from one.
+const WRAPPED: &str = "slimfaas-header-";
+
+/// Headers that belong to the connection. A wrapped header never becomes one of them.
+const TRANSPORT: [&str; 7] = ["connection", "content-length", "expect", "host", "te", "transfer-encoding", "upgrade"];
+
+/// Other headers that pass between a client and a function without the prefix.
+const HARMLESS: [&str; 6] = ["accept", "content-encoding", "content-type", "origin", "retry-after", "user-agent"];
+
+const DASHBOARD_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; frame-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
+
+/// Policy of Swagger UI's frame: an opaque origin without network access. The hash is that of its inline script.
+const VIEWER_POLICY: &str = "sandbox allow-scripts allow-forms allow-downloads; default-src 'none'; \
+    script-src 'sha256-kFgVEeuinwyFzvzFHnwmSccLdbdLAEhUMRzzQ5ejcv0=' blob:; style-src 'unsafe-inline'; \
+    img-src data: blob:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
+
+/// Policy of a function's response, which must never run as a page of this origin.
+const FUNCTION_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Security headers for every response on this port.
-const PROTECTION: [(HeaderName, &str); 4] = [
-    (
-        header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
-    ),
+const PROTECTION: [(HeaderName, &str); 3] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
     (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
@@ -56,18 +72,34 @@ impl PortGuard for Dashboard {
         }
         let access = self.authenticate(pages, head)?;
         let route = route?;
+        if !is_in_scope(&head.headers, &route) {
+            return Err(Rejection::NotFound);
+        }
         let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
         if access < Access::Administrator && needs_administrator(&route, &head.method, &target)? {
             return Err(Rejection::AdministratorRequired);
         }
-        hide_credentials(&mut head.headers);
+        // The store's routes need the token itself, and so stay closed on this port.
+        head.headers.remove(header::AUTHORIZATION);
+        if route != Route::Own {
+            head.headers = unwrap_headers(&head.headers);
+        }
         head.extensions.insert(access);
         Ok(route)
     }
 
     /// Protects the dashboard's origin from a response, which may be a function's.
-    fn protect(&self, headers: &mut HeaderMap) {
-        headers.remove(header::SET_COOKIE);
+    fn protect(&self, path: &str, headers: &mut HeaderMap) {
+        let policy = match path {
+            "/viewer.html" => VIEWER_POLICY,
+            _ if path.starts_with("/function/") => {
+                *headers = wrap_headers(headers);
+                headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+                FUNCTION_POLICY
+            }
+            _ => DASHBOARD_POLICY,
+        };
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
         for (name, value) in PROTECTION {
             headers.insert(name, HeaderValue::from_static(value));
         }
@@ -79,10 +111,7 @@ impl Dashboard {
         let mut access = self.tokens.access_by_token(&head.headers);
         if access == Access::None {
             match self.access {
-                DashboardAccess::Token => {
-                    let exists = self.tokens.iter().any(|token| token.current().is_some());
-                    return Err(Rejection::TokenRequired { exists });
-                }
+                DashboardAccess::Token => return Err(self.tokens.required()),
                 DashboardAccess::Everyone => {
                     // Otherwise a page could use DNS rebinding to act for its visitor.
                     pages.check_host(head)?;
@@ -102,13 +131,41 @@ fn needs_administrator(route: &Route<'_>, method: &Method, target: &PathAndQuery
     }
 }
 
-/// Removes the dashboard's token and the cookies of an authenticating proxy, which functions must not receive.
-fn hide_credentials(headers: &mut HeaderMap) {
-    headers.remove(header::COOKIE);
-    headers.remove(header::AUTHORIZATION);
-    if let Some(own) = headers.remove(&FUNCTION_AUTHORIZATION) {
-        headers.insert(header::AUTHORIZATION, own);
+/// Returns false if the request is confined to a function, and is not a call of it.
+fn is_in_scope(headers: &HeaderMap, route: &Route<'_>) -> bool {
+    let mut scopes = headers.get_all(FROM_DASHBOARD).iter().map(|scope| scope.as_bytes().strip_prefix(b"function="));
+    scopes.all(|name| name.is_none_or(|name| matches!(route, Route::Function(call) if call.name.as_bytes() == name)))
+}
+
+/// Returns the headers that need no prefix. This is an allowlist, since every proxy has headers of its own.
+fn plain_headers(headers: &HeaderMap) -> HeaderMap {
+    let is_plain = |name: &str| TRANSPORT.contains(&name) || HARMLESS.contains(&name);
+    let plain = headers.iter().filter(|(name, _)| is_plain(name.as_str()));
+    plain.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Returns the request headers that a function receives.
+fn unwrap_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut unwrapped = plain_headers(headers);
+    for (name, value) in headers {
+        if let Some(name) = name.as_str().strip_prefix(WRAPPED).filter(|name| !TRANSPORT.contains(name))
+            && let Ok(name) = HeaderName::try_from(name)
+        {
+            unwrapped.insert(name, value.clone());
+        }
     }
+    unwrapped
+}
+
+/// Returns a function's response headers in a form that cannot redirect, set cookies or configure the origin.
+fn wrap_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut wrapped = plain_headers(headers);
+    for (name, value) in headers {
+        if let Ok(name) = HeaderName::try_from(format!("{WRAPPED}{name}")) {
+            wrapped.append(name, value.clone());
+        }
+    }
+    wrapped
 }
 
 #[cfg(test)]
@@ -166,13 +223,18 @@ mod tests {
 
     #[test]
     fn functions_get_their_own_credentials_only() {
-        let sent =
-            [("authorization", "Bearer ours"), ("cookie", "proxy=session"), ("slimfaas-authorization", "Basic x")];
+        let sent = [
+            ("authorization", "Bearer ours"),
+            ("cookie", "proxy=session"),
+            ("x-forwarded-access-token", "of the proxy"),
+            ("slimfaas-header-authorization", "Basic x"),
+            ("slimfaas-header-content-length", "7"),
+        ];
         let mut headers = HeaderMap::new();
         for (name, value) in sent {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        hide_credentials(&mut headers);
+        let headers = unwrap_headers(&headers);
         let left: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
         assert_eq!(left, [("authorization", &b"Basic x"[..])]);
     }

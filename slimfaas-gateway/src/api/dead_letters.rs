@@ -22,6 +22,7 @@ use slimfaas_store::{RequestRecord, Store};
 use slimfaas_table::view::View;
 use tokio::sync::mpsc;
 
+use super::credentials::{redact_header, redact_query};
 use super::queue::{self, QueueAction, QueueRoute, time};
 use super::store::ChunkWriter;
 use super::{Api, access, catch_up, json_with_status, parameter, text, within_timeout};
@@ -376,12 +377,12 @@ fn listed_request(stored: &RequestPayload) -> Value {
 fn full_request(stored: &RequestPayload) -> Value {
     let mut headers: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (name, value) in &stored.headers {
-        headers.entry(name).or_default().push(queue::shown_header(name, value));
+        headers.entry(name).or_default().push(redact_header(name, value));
     }
     let (path, query) = split_target(stored);
     let mut request = listed_request(stored);
     request["Path"] = path.into();
-    request["QueryString"] = query.into();
+    request["QueryString"] = redact_query(query).into();
     request["Headers"] = headers.iter().map(|(name, values)| json!({ "Key": name, "Values": values })).collect();
     request
 }

@@ -9,6 +9,7 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_scaler::explain::{self, Explanation};
 use slimfaas_table::Table;
+use slimfaas_table::protection::{DeniedCaller, ProtectionStatus};
 
 use super::json;
 use crate::history::shown::{self, ColdStartView, StepRow};
@@ -29,6 +30,10 @@ struct HistoryView<'a> {
     /// Triggers of `SlimFaas/Scale`, on the gateway that evaluates them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     triggers: Vec<TriggerStatus>,
+    /// The state of the pods' guards, if the function wants them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    protection: Option<ProtectionStatus>,
+    denied: Vec<DeniedCaller>,
     steps: Vec<StepRow>,
     cold_start: Option<ColdStartView>,
     entries: Vec<HistoryEntry>,
@@ -38,6 +43,8 @@ struct HistoryView<'a> {
 pub(super) fn answer(table: &Table, history: &History, id: &FunctionId) -> Result<Response<Body>, Rejection> {
     let function = table.view().function(id).cloned().ok_or(Rejection::NotFound)?;
     let Explanation { state, text, since, until, .. } = history.verdict(&function);
+    let protection = function.live.protection.lock().status();
+    let denied = function.live.protection.lock().denied(clock::unix_millis());
     Ok(json(&HistoryView {
         name: &id.name,
         namespace: &id.namespace,
@@ -47,6 +54,8 @@ pub(super) fn answer(table: &Table, history: &History, id: &FunctionId) -> Resul
         until,
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
         triggers: function.live.triggers.lock().triggers.clone(),
+        protection,
+        denied,
         steps: shown::last_hour(&history.steps(id), clock::unix_millis()),
         cold_start: history.cold_start(id).map(ColdStartView::from),
         entries: history.entries(id),

@@ -29,6 +29,7 @@ use slimfaas_table::cluster::logs::{LogError, LogReader};
 use slimfaas_telemetry::trace::TraceContext;
 
 use self::request::JobRequest;
+use super::access::Audience;
 use super::{Api, BlockingWork, json, no_content, text};
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::{Jobs, JobsError};
@@ -106,6 +107,7 @@ impl JobAction<'_> {
 struct JobCall<'a> {
     route: JobRoute<'a>,
     caller: Caller,
+    audience: Audience,
     /// The request may use every job.
     is_admin: bool,
     /// The body; empty if the route takes none.
@@ -130,13 +132,17 @@ pub(super) async fn serve(
         // The body is read only if the job exists and the caller is authorized.
         let jobs = api.jobs.as_ref().ok_or(Rejection::NotFound)?;
         let id = named(jobs, route.name)?;
-        permitted(jobs.definitions.find(&id), &id, &caller, is_admin)?;
+        let visibility = permitted(jobs.definitions.find(&id), &id, &caller, is_admin)?.spec.visibility;
+        if visibility == Visibility::Private && !is_admin {
+            request.warn_if_forwarded(&caller, &id);
+        }
         request.read_body(id, jobs.limits.request_bytes).await?
     } else {
         Bytes::new()
     };
     let trace = if route.action == JobAction::Run { request.begin_send(route.name) } else { None };
-    let call = JobCall { route, caller, is_admin, body, trace };
+    let audience = Audience::of(api, &request).await;
+    let call = JobCall { route, caller, audience, is_admin, body, trace };
     let answer = answer(api.jobs.as_ref(), &api.logs, &api.reads, call).await;
     let response = answer.unwrap_or_else(Rejection::into_response);
     if let Some(StoredRun(run)) = response.extensions().get() {
@@ -161,7 +167,8 @@ async fn answer(
     }
     let reader = jobs.clone();
     if call.route.action == JobAction::StatusAll {
-        let status = move || Ok(views::status(&reader, &reader.store.jobs().map_err(store_rejection)?));
+        let audience = call.audience;
+        let status = move || Ok(views::status(&reader, &reader.store.jobs().map_err(store_rejection)?, &audience));
         return reads.run(status).await.map(|all| json(&all));
     }
     let id = named(jobs, call.route.name)?;
@@ -169,6 +176,9 @@ async fn answer(
     let permitted = || permitted(definition.clone(), &id, &call.caller, call.is_admin);
     match call.route.action {
         JobAction::StatusAll => Err(Rejection::NotFound),
+        JobAction::List if !call.audience.sees_private_jobs(&id.namespace) && permitted().is_err() => {
+            Err(Rejection::NotFound)
+        }
         // Public, like `/jobs/status`.
         JobAction::List => {
             let is_defined = definition.is_some();

@@ -16,6 +16,7 @@ use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
 
+use super::credentials::{redact_header, redact_query};
 use super::{Api, BlockingWork, json, no_content, parameter};
 use crate::history::{History, HistoryKind};
 use crate::queue::rejection::store_rejection;
@@ -180,8 +181,10 @@ pub(super) async fn authorize(api: &Api, request: &OwnRequest<'_>, name: &str) -
         let id = function.map(|function| function.id.clone()).or_else(|| find_queue(api, name));
         return id.ok_or(Rejection::NotFound);
     }
-    let function = visibility::authorize_private(request.caller().await, function)?;
+    let caller = request.caller().await;
+    let function = visibility::authorize_private(&caller, function)?;
     request.pages().check_administration(request.head)?;
+    request.warn_if_forwarded(&caller, &function.id);
     Ok(function.id.clone())
 }
 
@@ -402,7 +405,7 @@ fn view(found: &RequestRecord) -> QueuedRequestView {
 fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     let (outcome, status, error) = match &attempt.end {
         AttemptEnd::Status(status) | AttemptEnd::RetryAfter { status, .. } => ("Status", Some(*status), None),
-        AttemptEnd::Redirected { status, error } => ("Status", Some(*status), Some(error.clone())),
+        AttemptEnd::Redirected { status, error } => ("Status", Some(*status), Some(redact_query(error))),
         AttemptEnd::TimedOut => ("TimedOut", None, None),
         AttemptEnd::Failed(error) => ("Failed", None, Some(error.clone())),
         AttemptEnd::Returned => ("Returned", None, None),
@@ -425,12 +428,6 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     }
 }
 
-/// Returns the value of a stored header as text, unless it is a credential.
-pub(super) fn shown_header(name: &str, value: &[u8]) -> String {
-    let is_secret = matches!(name, "authorization" | "cookie" | "dpop");
-    if is_secret { "(hidden)".to_owned() } else { String::from_utf8_lossy(value).into_owned() }
-}
-
 fn request_view(stored: RequestPayload) -> RequestView {
     let (body_bytes, body) = match &stored.body {
         request::QueuedBody::Inline(bytes) => {
@@ -441,8 +438,8 @@ fn request_view(stored: RequestPayload) -> RequestView {
     };
     RequestView {
         method: stored.method,
-        path_and_query: stored.path_and_query,
-        headers: stored.headers.iter().map(|(name, value)| (name.clone(), shown_header(name, value))).collect(),
+        path_and_query: redact_query(&stored.path_and_query),
+        headers: stored.headers.iter().map(|(name, value)| (name.clone(), redact_header(name, value))).collect(),
         body_bytes,
         body,
     }

@@ -8,12 +8,13 @@ use slimfaas_proxy::own::{OwnFailure, OwnRequest, OwnRoutes};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 
+use super::access::Audience;
 use super::assets::DashboardFile;
 use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
 use super::{
-    Api, access, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status, store, wake,
+    Api, access, agents, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status, store, wake,
 };
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
@@ -22,6 +23,7 @@ pub(super) enum ApiRoute<'a> {
     Health,
     Ready,
     Metrics,
+    AgentReport,
     Page,
     Document,
     StatusAll,
@@ -53,6 +55,7 @@ impl<'a> ApiRoute<'a> {
             ["health"] => (READ, Self::Health),
             ["ready"] => (READ, Self::Ready),
             ["metrics"] => (READ, Self::Metrics),
+            ["agent", "report"] => ("POST", Self::AgentReport),
             ["openapi.json"] => (READ, Self::Document),
             ["status-functions"] => (READ, Self::StatusAll),
             ["status-functions-stream"] => ("GET", Self::StatusStream),
@@ -92,7 +95,7 @@ impl<'a> ApiRoute<'a> {
             | Self::History { .. }
             | Self::QueuedRequest { .. } => false,
             Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
-            Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) => true,
+            Self::AgentReport | Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) => true,
             Self::Queue(route) => route.action.needs_administrator(),
             Self::Job(route) => route.action.needs_administrator(),
         }
@@ -101,11 +104,23 @@ impl<'a> ApiRoute<'a> {
 
 impl OwnRoutes for Api {
     fn serve<'a>(&'a self, request: OwnRequest<'a>) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>> {
-        Box::pin(dispatch(self, request))
+        Box::pin(async move {
+            let revocation = self.tokens.revocation(request.head);
+            let mut response = dispatch(self, request).await?;
+            // Status streams and followed logs must not outlive their token.
+            if let Some(revocation) = revocation {
+                response.body_mut().end_at(revocation);
+            }
+            Ok::<_, OwnFailure>(response)
+        })
     }
 
     fn is_same_origin_only(&self, path: &str) -> bool {
         is_confidential(path)
+    }
+
+    fn is_own_token(&self, authorization: &[u8]) -> bool {
+        self.tokens.is_token(authorization)
     }
 }
 
@@ -119,25 +134,28 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         return Ok(file.clone().respond(head));
     }
     let route = ApiRoute::parse(&head.method, request.target)?;
-    if !matches!(route, ApiRoute::Health | ApiRoute::Ready) {
+    if !matches!(route, ApiRoute::Health | ApiRoute::Ready) && !request.is_from_agent() {
         request.admit()?;
     }
     let answer = match route {
         ApiRoute::Health => Ok(health::alive()),
-        ApiRoute::Ready => Ok(health::ready(&api.readiness, api.kernel_identifies_callers.map(|ask| ask()))),
+        ApiRoute::Ready => Ok(health::ready(&api.readiness, api.table.agents.kernel_identifies_callers())),
+        ApiRoute::Metrics if access::hides_private(api, &request) => {
+            return Err(api.tokens.required().into());
+        }
         ApiRoute::Metrics => health::metrics(api).await,
         ApiRoute::Page => page::answer(api, &head.method, query),
         ApiRoute::Document => documents::answer(api, &request).await,
-        ApiRoute::StatusAll => Ok(status::all(&api.table, &*api.cluster)),
-        ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, name),
+        ApiRoute::StatusAll => Ok(status::all(&api.table, &*api.cluster, &Audience::of(api, &request).await)),
+        ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, &Audience::of(api, &request).await, name),
         ApiRoute::StatusStream => {
             let changes = query.is_some_and(|query| query.split('&').any(|pair| pair == "changes=true"));
             api.stream.open(request.client(), access::status_access(api, &request), changes)
         }
         ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
         ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
-        ApiRoute::WakeAll => Ok(wake::all(api)),
-        ApiRoute::Wake { name } => wake::one(api, name),
+        ApiRoute::WakeAll => Ok(wake::all(api, &Audience::of(api, &request).await)),
+        ApiRoute::Wake { name } => wake::one(api, &Audience::of(api, &request).await, name),
         ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. } if !api.tokens.is_authorized(head) => {
             return Err(Rejection::NotFound.into());
         }
@@ -154,6 +172,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         // Boxed to keep the future of other routes small.
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
         ApiRoute::DeadLetters(route) => return Box::pin(dead_letters::serve(api, request, route)).await,
+        ApiRoute::AgentReport => return Box::pin(agents::serve(api, request)).await,
         ApiRoute::DebugQuery => return Box::pin(debug::evaluate(api, request)).await,
         ApiRoute::DebugSamples => return Box::pin(debug::count_samples(api, request)).await,
     };

@@ -13,6 +13,7 @@ use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
 use slimfaas_table::view::Function;
 
+use super::access::Audience;
 use super::json;
 
 /// The five fields of SlimFaas (.NET), in its order and casing. Additional fields follow if they are not empty.
@@ -54,19 +55,34 @@ impl<'a> Status<'a> {
             problems: function.problems.iter().chain(unmet).collect(),
         }
     }
+
+    /// Builds the status that `audience` sees. Problems are private, since they may name other functions.
+    fn seen_by(audience: &Audience, function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
+        let mut status = Self::of(function, unmet);
+        if !audience.sees_private(function) {
+            status.problems.clear();
+        }
+        status
+    }
 }
 
-pub(super) fn all(table: &Table, cluster: &dyn Cluster) -> Response<Body> {
+pub(super) fn all(table: &Table, cluster: &dyn Cluster, audience: &Audience) -> Response<Body> {
     let view = table.view();
     let unmet = dependency_problems(view.functions(), cluster);
-    json(&view.functions().iter().map(|function| Status::of(function, &unmet)).collect::<Vec<_>>())
+    let visible = view.functions().iter().filter(|function| audience.sees(function));
+    json(&visible.map(|function| Status::seen_by(audience, function, &unmet)).collect::<Vec<_>>())
 }
 
-pub(super) fn one(table: &Table, cluster: &dyn Cluster, name: &str) -> Result<Response<Body>, Rejection> {
+pub(super) fn one(
+    table: &Table,
+    cluster: &dyn Cluster,
+    audience: &Audience,
+    name: &str,
+) -> Result<Response<Body>, Rejection> {
     let view = table.view();
-    let function = view.route(name).ok_or(Rejection::NotFound)?;
+    let function = view.route(name).filter(|function| audience.sees(function)).ok_or(Rejection::NotFound)?;
     let unmet = dependency_problems(view.functions(), cluster);
-    Ok(json(&Status::of(function, &unmet)))
+    Ok(json(&Status::seen_by(audience, function, &unmet)))
 }
 
 #[cfg(test)]

@@ -12,8 +12,10 @@ use http::{HeaderMap, header, request};
 use rand::RngCore as _;
 use slimfaas_config::Config;
 use slimfaas_model::caller::Access;
+use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::{drain, workers};
 use subtle::ConstantTimeEq;
+use tokio::sync::watch;
 
 /// Minimum token length; shorter tokens can be guessed and are ignored. `openssl rand -base64 32` makes 44 characters.
 const CHARACTERS_MIN: usize = 32;
@@ -46,6 +48,31 @@ impl RoleTokens {
         self.admin.iter().chain(&self.viewer)
     }
 
+    /// Returns the rejection of a request that needs a token and has none.
+    pub(super) fn required(&self) -> Rejection {
+        Rejection::TokenRequired { exists: self.iter().any(|token| token.current().is_some()) }
+    }
+
+    /// Returns whether a value of `Authorization` has the token of a role, with any scheme or none.
+    pub(super) fn is_token(&self, authorization: &[u8]) -> bool {
+        let sent = authorization.splitn(2, u8::is_ascii_whitespace).last().unwrap_or_default().trim_ascii();
+        self.iter().any(|token| matches(&token.token.load(), sent))
+    }
+
+    /// Returns a future that is ready when the token of the request's role changes, or `None` if there is no token.
+    pub(super) fn revocation(&self, head: &request::Parts) -> Option<impl Future<Output = ()> + use<>> {
+        // Subscribed before the token is checked, so that no change is missed.
+        let [admin, viewer] = [&self.admin, &self.viewer].map(|token| Some(token.as_ref()?.changes.subscribe()));
+        let mut changes = match self.access(head) {
+            Access::Administrator => admin?,
+            Access::Viewer => viewer?,
+            Access::None => return None,
+        };
+        Some(async move {
+            let _is_ending = changes.changed().await.is_err();
+        })
+    }
+
     /// Returns the role of a request. The dashboard's port has replaced the token by an extension.
     pub(super) fn access(&self, head: &request::Parts) -> Access {
         head.extensions.get().copied().unwrap_or_else(|| self.access_by_token(&head.headers))
@@ -76,11 +103,12 @@ pub(crate) struct RoleToken {
     file: PathBuf,
     /// The current token; empty if there is none.
     token: ArcSwap<String>,
+    changes: watch::Sender<()>,
 }
 
 impl RoleToken {
     pub(crate) fn in_file(role: &'static str, file: PathBuf) -> Self {
-        let token = Self { role, file, token: ArcSwap::default() };
+        let token = Self { role, file, token: ArcSwap::default(), changes: watch::Sender::new(()) };
         token.refresh();
         token
     }
@@ -114,6 +142,7 @@ impl RoleToken {
             Ok(_) => tracing::info!(%file, "loaded a new {role} token"),
         }
         self.token.store(Arc::new(token.to_owned()));
+        self.changes.send_replace(());
     }
 
     fn read(&self) -> io::Result<String> {
@@ -129,7 +158,7 @@ impl RoleToken {
 
     /// Checks `Authorization: Bearer …`.
     fn authorizes(&self, headers: &HeaderMap) -> bool {
-        bearer(headers).is_some_and(|sent| matches(&self.token.load(), sent))
+        bearer(headers).is_some_and(|sent| matches(&self.token.load(), sent.as_bytes()))
     }
 }
 
@@ -150,8 +179,8 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-fn matches(token: &str, sent: &str) -> bool {
-    token.len() >= CHARACTERS_MIN && bool::from(token.as_bytes().ct_eq(sent.as_bytes()))
+fn matches(token: &str, sent: &[u8]) -> bool {
+    token.len() >= CHARACTERS_MIN && bool::from(token.as_bytes().ct_eq(sent))
 }
 
 #[cfg(test)]
@@ -171,7 +200,7 @@ mod tests {
             (&TOKEN[..31], &TOKEN[..31], false),
             ("", "", false),
         ] {
-            assert_eq!(matches(token, sent), expected, "{token:?} {sent:?}");
+            assert_eq!(matches(token, sent.as_bytes()), expected, "{token:?} {sent:?}");
         }
     }
 

@@ -24,6 +24,7 @@ use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWor
 use slimfaas_table::Table;
 use slimfaas_table::wake::Wake;
 use slimfaas_telemetry::metrics::StoreMetricsSource;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -93,6 +94,8 @@ pub(super) struct Asynchronous {
     /// Names of peers that are running but unreachable.
     unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
     readiness_worker: ReadinessWorker,
+    /// The control runtime, which reads the functions' documents in place of Raft's thread.
+    control: Handle,
 }
 
 impl Asynchronous {
@@ -159,6 +162,7 @@ impl Asynchronous {
             listed,
             unreached,
             readiness_worker,
+            control: Handle::current(),
         })
     }
 
@@ -188,7 +192,7 @@ impl Asynchronous {
         tasks.spawn(run_store(store_worker, listed, stopped));
         let dependents = [
             tasks.spawn(store_admin::run(self.admin)),
-            tasks.spawn(documents.collect()),
+            tasks.spawn_on(documents.collect(), &self.control),
             tasks.spawn(evictions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(&table))),
             tasks.spawn(log_unreached(self.unreached)),

@@ -71,10 +71,9 @@ pub(super) fn status(
         peers: channel.map(Channel::membership),
         silence: channel.and_then(Channel::silence),
         callers: match &config.cluster {
-            ClusterSource::Local => || "process",
-            ClusterSource::Fixed(_) => || "none",
-            ClusterSource::Kubernetes if source.identities.is_none() => || "address",
-            ClusterSource::Kubernetes => || if net::kernel_identifies_callers() { "kernel" } else { "address" },
+            ClusterSource::Local => "process",
+            ClusterSource::Fixed(_) => "none",
+            ClusterSource::Kubernetes => "address",
         },
         volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
         has_pages: config.dashboard.is_enabled,

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use slimfaas_config::Config;
-use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_peer::activity::{Activity, PeerSilence};
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
@@ -15,7 +14,6 @@ use slimfaas_table::Table;
 use slimfaas_telemetry::metrics::{Metrics, MetricsError};
 use tokio::sync::watch;
 
-use crate::app::agents::{AgentService, FreezeService};
 use crate::app::source::Peers;
 use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 
@@ -69,18 +67,6 @@ impl Channel {
     pub(super) fn authority(&self) -> Authority {
         let knows_all = self.activity.as_ref().map_or_else(|| self.peers.knows_all.clone(), Activity::is_complete);
         Authority::new(self.peers.leads.clone(), knows_all)
-    }
-
-    /// Serves node agents: identities, and which pods they may freeze.
-    pub(super) fn serve_agents(
-        &self,
-        table: watch::Receiver<Arc<IdentityTable>>,
-        functions: Arc<Table>,
-        wake: WakeHandle,
-    ) {
-        let service = AgentService::new(table, self.node.client(), self.membership());
-        self.node.register(CallKind::Agent, Arc::new(service));
-        self.node.register(CallKind::Freeze, Arc::new(FreezeService { functions, is_listed: self.is_listed(), wake }));
     }
 
     pub(super) fn node(&self) -> &PeerNetwork {

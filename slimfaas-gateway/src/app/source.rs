@@ -15,10 +15,7 @@ use slimfaas_cluster::local::manifest::Manifest;
 use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, StateError};
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
-use slimfaas_ebpf::contract::Key;
 use slimfaas_model::caller::Caller;
-use slimfaas_model::identity::keys;
-use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
 use slimfaas_peer::key::{KeySource, Keys};
@@ -41,8 +38,8 @@ pub struct FunctionSource {
     /// Runs jobs; `None` if the cluster cannot.
     pub(crate) jobs: Option<Arc<dyn JobRunner>>,
     pub(crate) callers: Arc<dyn CallerIndex>,
-    /// Workload identities; `None` if the kernel does not identify callers.
-    pub(crate) identities: Option<Identified>,
+    /// Workload identities; `None` if the cluster cannot have node agents.
+    pub(crate) identities: Option<Arc<dyn IdentityIndex>>,
     /// Changes when the result of `Cluster::dependency_ready` may have changed.
     pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
     /// The other gateways; `None` if this one runs alone.
@@ -54,13 +51,6 @@ pub struct FunctionSource {
     /// Runs until the signal, then stops what the cluster started. The process is not ready until the functions are
     /// known.
     pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> ClusterFuture<'static, ()> + Send>,
-}
-
-/// The identities of workloads for the kernel.
-pub(crate) struct Identified {
-    pub(crate) index: Arc<dyn IdentityIndex>,
-    /// The identity table that is served to node agents.
-    pub(crate) table: watch::Receiver<Arc<IdentityTable>>,
 }
 
 /// The other gateways, and this one's role.
@@ -253,12 +243,10 @@ fn create_private_directory(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if the identity salt or URL template is invalid, or no API client can be created.
+/// Fails if the URL template is invalid, or no API client can be created.
 pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
     let table = Table::new(&config.namespace);
-    let salt = config.identity_salt_file.as_deref().map(read_salt).transpose()?;
     let options = KubeOptions {
-        salt,
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),
         templates: config.url_templates()?,
@@ -280,9 +268,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         table,
         callers: Arc::<KubeCluster>::clone(&cluster),
         jobs: Some(Arc::<KubeCluster>::clone(&cluster)),
-        identities: salt
-            .is_some()
-            .then(|| Identified { index: Arc::<KubeCluster>::clone(&cluster), table: cluster.identities() }),
+        identities: Some(Arc::<KubeCluster>::clone(&cluster)),
         dependency_changes: Some(cluster.dependency_changes()),
         peers: Some(Peers {
             keys: match config.peer.key_file.clone() {
@@ -313,31 +299,9 @@ pub(super) fn always<T>(value: T) -> watch::Receiver<T> {
     watch::Sender::new(value).subscribe()
 }
 
-fn read_salt(path: &Path) -> Result<Key, KubernetesError> {
-    let file = || path.to_owned();
-    let text = std::fs::read_to_string(path).map_err(|source| KubernetesError::SaltFile { file: file(), source })?;
-    keys::parse(&text).map_err(|source| KubernetesError::Salt { file: file(), source })
-}
-
 /// The reason why Kubernetes cannot be used as the source of functions.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
-    /// The identity salt cannot be read.
-    #[error("failed to read the identity salt {file}: {source}")]
-    SaltFile {
-        /// Path of the salt file.
-        file: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The identity salt is malformed.
-    #[error("invalid identity salt {file}: {source}")]
-    Salt {
-        /// Path of the salt file.
-        file: PathBuf,
-        /// The underlying error.
-        source: keys::KeyFormatError,
-    },
     /// Connecting to the API server failed.
     #[error(transparent)]
     Connect(#[from] ConnectError),

@@ -6,16 +6,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_runtime::clock;
+use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_scaler::explain::Concern;
 use slimfaas_store::Store;
+use slimfaas_table::agents::AgentPresence;
 use slimfaas_table::cluster::Cluster;
+use slimfaas_table::protection::{ProtectionState, ProtectionStatus};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::record::FunctionRecord;
+use super::record::{FunctionRecord, HistoryKind};
 use super::{History, file};
 
 /// Name of the history file in the store's directory.
@@ -59,6 +61,9 @@ impl History {
                     next_tick = clock::now() + TICK;
                     ticks = ticks.wrapping_add(1);
                     self.report_attention(&*cluster);
+                    if cluster.supports_guards() {
+                        self.follow_protection(&*cluster);
+                    }
                     if ticks.is_multiple_of(SWEEP_TICKS) {
                         self.sweep();
                     }
@@ -92,6 +97,25 @@ impl History {
         let mut records = self.records.lock();
         for function in view.iter() {
             records.change(&function.id, |record| record.follow_queue(queues.get(&function.id), now));
+        }
+    }
+
+    /// Updates the protection status of all functions, and reports lost and restored guards.
+    fn follow_protection(&self, cluster: &dyn Cluster) {
+        let (view, now) = (Arc::clone(&self.table.view()), Tick::of(clock::now()));
+        let agents = self.table.agents.presence(now);
+        // The leader cannot know that this gateway's node has no working agent.
+        let sends_events = self.records.lock().leads || agents == AgentPresence::Unauthenticated;
+        for function in view.iter() {
+            let pods = function.spec.is_guarded().then_some(&function.pods[..]);
+            let change = function.live.protection.lock().update(pods, agents, now);
+            let Some(ProtectionStatus { state, message }) = change else { continue };
+            let is_guarded = state == ProtectionState::Guarded;
+            if sends_events {
+                cluster.report_protection(&function.id, is_guarded, &message);
+            }
+            let text = if is_guarded { "Protected" } else { "Unprotected" };
+            self.note(&function.id, HistoryKind::Replica, text.to_owned(), Some(message));
         }
     }
 

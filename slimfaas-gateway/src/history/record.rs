@@ -105,6 +105,9 @@ pub(super) struct FunctionRecord {
     /// The problem that was last reported, while it lasts.
     #[serde(skip)]
     reported: Option<Concern>,
+    /// The current reason why pods cannot be frozen, which is already recorded.
+    #[serde(skip)]
+    freeze_obstacle: Option<String>,
 }
 
 /// Last observed state of the queue.
@@ -221,6 +224,7 @@ impl FunctionRecord {
         }
         self.step(now.millis, requested, ready, seen.is_failing());
         self.seen = Some(seen);
+        self.follow_freezing(function, now.millis);
         self.import_cold_start(function);
     }
 
@@ -389,6 +393,15 @@ impl FunctionRecord {
         let failure = self.seen.as_ref().filter(|seen| !seen.is_serving).and_then(|seen| seen.failure.as_ref());
         let since = failure.filter(|failure| failure.cause.is_broken()).and_then(|failure| failure.broken_since);
         since.is_some_and(|since| Duration::from_millis(now.saturating_sub(since)) >= explain::ATTENTION_AFTER)
+    }
+
+    /// Records why pods cannot be frozen, since the agent's report ends with the pod.
+    fn follow_freezing(&mut self, function: &Function, now: u64) {
+        let obstacle = function.spec.freeze_for.and_then(|_| function.frozen_pods().why_not().map(str::to_owned));
+        if obstacle.is_some() && obstacle != self.freeze_obstacle {
+            self.add(now, HistoryKind::Replica, "Not frozen".to_owned(), obstacle.clone(), 1);
+        }
+        self.freeze_obstacle = obstacle;
     }
 
     fn follow_template(&mut self, before: &Seen, function: &Function, now: u64) {

@@ -20,6 +20,8 @@ use slimfaas_store::state::documents::command::{DocumentCommand, DocumentPart, P
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::view::Function;
+use tokio::runtime;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -97,10 +99,12 @@ impl ApiDocuments {
             let changed = self.table.changed_since(&mut generation).filter(|_| request == previous);
             previous = request;
             if request > 0 || had_documents && self.store.role().borrow().leads {
-                due.extend(self.find_due(changed, &mut fetches));
+                let found = self.find_due(changed, &mut fetches);
+                // Retries come last, so that functions which never answer cannot starve the others.
+                due.extend(found.into_iter().map(|id| (fetches.get(&id).and_then(|last| last.failed), id)));
             }
             while running.len() < FETCH_CONCURRENCY
-                && let Some(id) = due.pop_first()
+                && let Some((_failed, id)) = due.pop_first()
             {
                 let Some(function) = self.table.view().function(&id).cloned() else { continue };
                 let endpoints = function.endpoints.iter().map(|endpoint| endpoint.id).collect();
@@ -187,7 +191,7 @@ impl ApiDocuments {
         if !self.store.read_async(has_room).await? {
             self.remove_orphans().await?;
             if !self.store.read_async(has_room).await? {
-                return Err(CollectError::Full);
+                self.evict_larger(function, text.len()).await?;
             }
         }
         let mut digest = DefaultHasher::new();
@@ -205,6 +209,22 @@ impl ApiDocuments {
         Ok(self.store.catch_up(STORE_TIMEOUT).await?)
     }
 
+    /// Makes room for `bytes` of `function` by removing the largest other document. Fails unless that one is larger.
+    async fn evict_larger(&self, function: &FunctionId, bytes: usize) -> Result<(), CollectError> {
+        let function = function.clone();
+        let find_largest = move |store: &Store| -> Result<_, StoreError> {
+            let mut largest: Option<(usize, FunctionId)> = None;
+            for owner in store.document_owners()?.into_iter().filter(|owner| *owner != function) {
+                largest = largest.max(store.document(&owner)?.map(|text| (text.len(), owner)));
+            }
+            Ok(largest.filter(|(size, _)| *size > bytes))
+        };
+        let (_, evicted) = self.store.read_async(find_largest).await?.ok_or(CollectError::Full)?;
+        self.failures.lock().insert(evicted.clone(), CollectError::Full.to_string().into());
+        propose(&self.store, DocumentCommand::Remove { function: evicted }).await?;
+        Ok(())
+    }
+
     /// Removes the documents of deleted functions. Runs only when space is short, since a function may be absent just
     /// for the duration of an update.
     async fn remove_orphans(&self) -> Result<(), StoreError> {
@@ -217,16 +237,30 @@ impl ApiDocuments {
     }
 }
 
+/// Fetches a document on another thread with its own runtime: this thread runs the scaler, and a function controls the
+/// work that its response takes.
 async fn fetch_document(
     connector: Arc<UpstreamConnector>,
     function: Arc<Function>,
     memory: usize,
 ) -> (FunctionId, Result<Vec<u8>, FetchError>) {
-    let fetched = match function.endpoints.first() {
-        Some(endpoint) => fetch::fetch(&connector, endpoint.direct(), &function.spec.api_document, memory).await,
-        None => Err(FetchError::NotFound),
-    };
-    (function.id.clone(), fetched)
+    let id = function.id.clone();
+    // Dropped with this future, so that a slow function does not delay the shutdown.
+    let (_wanted, cancelled) = oneshot::channel::<()>();
+    let thread = tokio::task::spawn_blocking(move || {
+        let endpoint = function.endpoints.first().ok_or(FetchError::NotFound)?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(FetchError::Internal)?;
+        let fetched = runtime.block_on(async {
+            tokio::select! {
+                fetched = fetch::fetch(&connector, endpoint.direct(), &function.spec.api_document, memory) => fetched,
+                _ = cancelled => Err(FetchError::Timeout),
+            }
+        });
+        // A DNS lookup may still be running.
+        runtime.shutdown_background();
+        fetched
+    });
+    (id, thread.await.unwrap_or_else(|panic| Err(FetchError::Internal(panic.into()))))
 }
 
 async fn propose(store: &Store, command: DocumentCommand) -> Result<Reply, StoreError> {

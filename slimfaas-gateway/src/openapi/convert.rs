@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::memory::CopyBudget;
+use super::memory::{GrowthBudget, OBJECT_BYTES};
 use super::parts::{METHODS, Object, Part, walk};
 
 /// Fields of a Swagger 2 parameter or header that OpenAPI 3 has in its schema.
@@ -35,12 +35,12 @@ const REFERENCE_PREFIXES: [(&str, &str); 2] =
     [("#/definitions/", "#/components/schemas/"), ("#/responses/", "#/components/responses/")];
 
 /// Converts a Swagger 2 document to OpenAPI 3.0.
-pub(super) fn from_swagger(mut old: Value, copies: &CopyBudget) -> Value {
+pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
     let shared = Shared {
         parameters: old["parameters"].take(),
         consumes: old["consumes"].take(),
         produces: old["produces"].take(),
-        copies,
+        budget,
     };
     let mut paths = old["paths"].take();
     for item in paths.as_object_mut().into_iter().flat_map(Object::values_mut).filter_map(Value::as_object_mut) {
@@ -56,17 +56,22 @@ pub(super) fn from_swagger(mut old: Value, copies: &CopyBudget) -> Value {
         shared.convert_response(response, &shared.produces);
     }
     let mut schemes = old["securityDefinitions"].take();
-    schemes.as_object_mut().into_iter().flat_map(Object::values_mut).for_each(convert_security);
+    let all_schemes = schemes.as_object_mut().into_iter().flat_map(Object::values_mut);
+    all_schemes.take_while(|_| budget.spend(3 * OBJECT_BYTES)).for_each(convert_security);
     let mut schemas = old["definitions"].take();
     schemas.as_object_mut().into_iter().flat_map(Object::values_mut).for_each(convert_schema);
-    json!({
-        "openapi": "3.0.3",
-        "info": old["info"].take(),
-        "servers": [{"url": old["basePath"].as_str().unwrap_or("/")}],
-        "security": old["security"].take(),
-        "paths": paths,
-        "components": {"schemas": schemas, "responses": responses, "securitySchemes": schemes},
-    })
+    // `json!` would copy these values.
+    Value::from_iter([
+        ("openapi", Value::from("3.0.3")),
+        ("info", old["info"].take()),
+        ("servers", json!([{"url": old["basePath"].as_str().unwrap_or("/")}])),
+        ("security", old["security"].take()),
+        ("paths", paths),
+        (
+            "components",
+            Value::from_iter([("schemas", schemas), ("responses", responses), ("securitySchemes", schemes)]),
+        ),
+    ])
 }
 
 /// Document-level defaults of Swagger 2, which OpenAPI 3 repeats in each operation.
@@ -74,7 +79,7 @@ struct Shared<'a> {
     parameters: Value,
     consumes: Value,
     produces: Value,
-    copies: &'a CopyBudget,
+    budget: &'a GrowthBudget,
 }
 
 impl Shared<'_> {
@@ -83,7 +88,7 @@ impl Shared<'_> {
         let Some(Value::Array(list)) = list else { return Vec::new() };
         let full = list.into_iter().map(|parameter| {
             let name = parameter["$ref"].as_str().and_then(|name| name.strip_prefix("#/parameters/"));
-            name.map(|name| self.copies.of(&self.parameters[name])).unwrap_or(parameter)
+            name.map(|name| self.budget.copy(&self.parameters[name])).unwrap_or(parameter)
         });
         full.filter(Value::is_object).collect()
     }
@@ -93,16 +98,17 @@ impl Shared<'_> {
         let id = |parameter: &Value| [&parameter["in"], &parameter["name"]].map(Value::to_string);
         let own: BTreeSet<_> = parameters.iter().map(id).collect();
         let common = common.iter().filter(|parameter| !own.contains(&id(parameter)));
-        parameters.splice(0..0, common.map(|parameter| self.copies.of(parameter)));
-        let consumes = operation.remove("consumes").unwrap_or_else(|| self.copies.of(&self.consumes));
+        parameters.splice(0..0, common.map(|parameter| self.budget.copy(parameter)));
+        let consumes = operation.remove("consumes").unwrap_or_else(|| self.budget.copy(&self.consumes));
         let (mut kept, mut form) = (Vec::new(), Vec::new());
-        for mut parameter in parameters {
+        for mut parameter in parameters.into_iter().take_while(|_| self.budget.spend(OBJECT_BYTES)) {
             match parameter["in"].as_str() {
                 Some("body") => {
                     let mut schema = parameter["schema"].take();
                     convert_schema(&mut schema);
                     let content = self.content(&consumes, &schema);
-                    let mut body = json!({"content": content, "required": parameter["required"] == true});
+                    let mut body = json!({"required": parameter["required"] == true});
+                    body["content"] = content;
                     if parameter["description"].is_string() {
                         body["description"] = parameter["description"].take();
                     }
@@ -115,13 +121,13 @@ impl Shared<'_> {
                 }
             }
         }
-        if !form.is_empty() {
+        if !form.is_empty() && self.budget.spend(5 * OBJECT_BYTES) {
             operation.insert("requestBody".to_owned(), form_body(form, &consumes));
         }
         if !kept.is_empty() {
             operation.insert("parameters".to_owned(), kept.into());
         }
-        let produces = operation.remove("produces").unwrap_or_else(|| self.copies.of(&self.produces));
+        let produces = operation.remove("produces").unwrap_or_else(|| self.budget.copy(&self.produces));
         operation.remove("schemes");
         let responses = operation.get_mut("responses").and_then(Value::as_object_mut);
         for response in responses.into_iter().flat_map(Object::values_mut) {
@@ -141,17 +147,19 @@ impl Shared<'_> {
             response.insert("content".to_owned(), self.content(produces, &schema));
         }
         let headers = response.get_mut("headers").and_then(Value::as_object_mut);
-        headers.into_iter().flat_map(Object::values_mut).for_each(move_schema);
+        let headers = headers.into_iter().flat_map(Object::values_mut);
+        headers.take_while(|_| self.budget.spend(OBJECT_BYTES)).for_each(move_schema);
     }
 
     /// Builds a `content` object with a copy of `schema` for each media type.
     fn content(&self, types: &Value, schema: &Value) -> Value {
+        let types = self.budget.copy(types);
         let mut types: Vec<&str> = types.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         if types.is_empty() {
             types.push("application/json");
         }
-        let content = types.into_iter().map(|name| (name.to_owned(), json!({"schema": self.copies.of(schema)})));
-        content.collect::<Object>().into()
+        let types = types.into_iter().take_while(|_| self.budget.spend(2 * OBJECT_BYTES));
+        types.map(|name| (name, Value::from_iter([("schema", self.budget.copy(schema))]))).collect()
     }
 }
 
@@ -168,14 +176,17 @@ fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
         }
         Some((name, schema))
     });
-    let mut schema = json!({"type": "object", "properties": properties.collect::<Object>()});
+    let mut schema = json!({"type": "object"});
+    schema["properties"] = properties.collect();
     if !required.is_empty() {
         schema["required"] = required.into();
     }
     let is_multipart =
         has_file || consumes.as_array().is_some_and(|types| types.contains(&"multipart/form-data".into()));
     let media_type = if is_multipart { "multipart/form-data" } else { "application/x-www-form-urlencoded" };
-    json!({"content": {media_type: {"schema": schema}}})
+    let mut body = json!({});
+    body["content"][media_type]["schema"] = schema;
+    body
 }
 
 /// Moves the type and constraints of a parameter, header or form field into its schema.
@@ -236,13 +247,14 @@ fn convert_security(scheme: &mut Value) {
         Some("password") => "password",
         _ => "implicit",
     };
-    let mut details = json!({"scopes": scheme.get("scopes").cloned().unwrap_or_else(|| json!({}))});
+    let mut details = Value::from_iter([("scopes", scheme.get_mut("scopes").map_or_else(|| json!({}), Value::take))]);
     for field in ["authorizationUrl", "tokenUrl"] {
-        if let Some(url) = scheme.get(field) {
-            details[field] = url.clone();
+        if let Some(url) = scheme.get_mut(field) {
+            details[field] = url.take();
         }
     }
-    *scheme = json!({"type": "oauth2", "flows": {flow: details}});
+    *scheme = json!({"type": "oauth2"});
+    scheme["flows"][flow] = details;
 }
 
 /// Converts one schema from OpenAPI 3.0 to 3.1.

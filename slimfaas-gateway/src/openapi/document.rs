@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use slimfaas_model::path;
 
 use super::convert;
-use super::memory::{CopyBudget, tree_bytes};
+use super::memory::{GrowthBudget, OBJECT_BYTES, VALUE_BYTES, tree_bytes};
 use super::parts::{ComponentId, METHODS, Object, Part, SECTIONS, walk};
 
 /// Reason why a function's response is not a usable document.
@@ -18,12 +18,12 @@ pub(super) enum InvalidDocument {
     NotJson,
     #[error("the document is neither OpenAPI 3 nor Swagger 2")]
     UnknownVersion,
-    #[error("the document is too complex or too deeply nested")]
+    #[error("the document is too complex or too deeply nested: simplify it, or give the gateways more memory")]
     TooComplex,
 }
 
-/// Memory limit of a parsed document, in bytes. A typical one takes 20 times the size of its text.
-const TREE_BYTES_MAX: usize = 64 << 20;
+/// Maximum length of a path in bytes, since each is compared with every path rule. Longer paths are omitted.
+const PATH_BYTES_MAX: usize = 2048;
 
 /// Maximum nesting depth. Some JSON parsers accept only 64 levels, and would reject the merged document.
 const DEPTH_MAX: usize = 56;
@@ -38,6 +38,16 @@ pub(super) enum Dialect {
     V3_1,
 }
 
+impl Dialect {
+    /// Returns the value of the field `openapi`.
+    pub(super) fn version(self) -> &'static str {
+        match self {
+            Self::V3_0 => "3.0.3",
+            Self::V3_1 => "3.1.1",
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ApiDocument {
     pub(super) dialect: Dialect,
@@ -48,19 +58,28 @@ pub(super) struct ApiDocument {
 }
 
 impl ApiDocument {
-    pub(super) fn read(text: &[u8]) -> Result<Self, InvalidDocument> {
-        parse(text, TREE_BYTES_MAX).and_then(Self::new)
+    /// Parses and normalizes a document that may take `memory` bytes. A typical one takes 25 times its text.
+    pub(super) fn read(text: &[u8], memory: usize) -> Result<Self, InvalidDocument> {
+        let spare = memory.checked_sub(tree_bytes(text)).ok_or(InvalidDocument::TooComplex)?;
+        let document = serde_json::from_slice(text).map_err(|_error| InvalidDocument::NotJson)?;
+        if depth(&document) > DEPTH_MAX {
+            return Err(InvalidDocument::TooComplex);
+        }
+        // Copied strings take their size again once they are serialized.
+        Self::normalize(document, &GrowthBudget::new(spare.min(memory / 2)))
     }
 
-    pub(super) fn new(document: Value) -> Result<Self, InvalidDocument> {
-        Self::within(document, TREE_BYTES_MAX)
+    /// Serializes the normal form, which does not grow when it is read again.
+    pub(super) fn into_text(self) -> String {
+        let mut document = json!({"openapi": self.dialect.version(), "info": {"title": self.title}});
+        document["paths"] = self.paths.into();
+        document["components"] = self.components.into();
+        document.to_string()
     }
 
-    /// Normalizes a document that may take `memory` bytes.
-    pub(super) fn within(mut document: Value, memory: usize) -> Result<Self, InvalidDocument> {
-        let copies = CopyBudget::new(memory / 4);
+    fn normalize(mut document: Value, budget: &GrowthBudget) -> Result<Self, InvalidDocument> {
         if document["swagger"] == "2.0" {
-            document = convert::from_swagger(document, &copies);
+            document = convert::from_swagger(document, budget);
         }
         let dialect = match document["openapi"].as_str() {
             Some(version) if version.starts_with("3.0") => Dialect::V3_0,
@@ -70,21 +89,28 @@ impl ApiDocument {
         let title = document["info"]["title"].as_str().unwrap_or_default().chars().take(100).collect();
         let mut components = object(document["components"].take());
         components.retain(|name, section| SECTIONS.iter().any(|(known, _)| known == name) && section.is_object());
+        for (name, section) in &mut components {
+            // Placeholders for scalars would take a multiple of their memory.
+            if let Value::Object(section) = section {
+                section.retain(|_, component| component.is_object() || name == "schemas");
+            }
+        }
         let base = base_path(&document["servers"]);
         let mut paths = Object::new();
         for (path, item) in object(document["paths"].take()) {
             let full = format!("{base}{path}");
             // A document must not describe paths of other functions.
-            if path.starts_with('/') && !path::climbs_above(0, &full) {
-                paths.insert(full, path_item(item, &components, &document["security"], &copies));
+            let is_valid = path.starts_with('/') && full.len() <= PATH_BYTES_MAX && !path::climbs_above(0, &full);
+            if is_valid && budget.spend(base.len()) {
+                paths.insert(full, path_item(item, &components, &document["security"], budget));
             }
         }
-        if copies.is_exhausted() {
+        let mut document = Self { dialect, title, paths, components };
+        document.name_subtypes(budget);
+        document.resolve(budget);
+        if budget.is_exhausted() {
             return Err(InvalidDocument::TooComplex);
         }
-        let mut document = Self { dialect, title, paths, components };
-        document.name_subtypes();
-        document.resolve();
         document.paths.retain(|_, item| METHODS.iter().any(|method| item.get(method).is_some()));
         Ok(document)
     }
@@ -104,12 +130,15 @@ impl ApiDocument {
     }
 
     /// Adds an explicit mapping to each discriminator that relies on the names of its subtypes.
-    fn name_subtypes(&mut self) {
+    fn name_subtypes(&mut self, budget: &GrowthBudget) {
         let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else { return };
         let mut subtypes: BTreeMap<String, Object> = BTreeMap::new();
         for (name, schema) in schemas.iter() {
             for base in schema["allOf"].as_array().into_iter().flatten() {
-                if let Some(base) = base["$ref"].as_str().and_then(|base| ComponentId::parse(base, Part::Schema)) {
+                if let Some(base) = base["$ref"].as_str().and_then(|base| ComponentId::parse(base, Part::Schema))
+                    // The name is copied, and escaping can triple it in the reference.
+                    && budget.spend(OBJECT_BYTES + 4 * name.len())
+                {
                     subtypes.entry(base.name).or_default().insert(name.clone(), schema_reference(name));
                 }
             }
@@ -123,11 +152,11 @@ impl ApiDocument {
     }
 
     /// Replaces dangling and external references; other files and hosts are never read.
-    fn resolve(&mut self) {
+    fn resolve(&mut self, budget: &GrowthBudget) {
         let names = |section: &Value| section.as_object().into_iter().flat_map(Object::keys).cloned().collect();
         let known = self.components.iter().map(|(section, content)| (section.clone(), names(content)));
         let known: BTreeMap<String, BTreeSet<String>> = known.collect();
-        self.walk(&mut |object, part| repair(object, part, &known));
+        self.walk(&mut |object, part| repair(object, part, &known, budget));
     }
 
     /// Calls `visit` for each part, and removes those for which it returns false.
@@ -142,14 +171,6 @@ impl ApiDocument {
             }
         }
     }
-}
-
-pub(super) fn parse(text: &[u8], memory: usize) -> Result<Value, InvalidDocument> {
-    if tree_bytes(text) > memory {
-        return Err(InvalidDocument::TooComplex);
-    }
-    let document = serde_json::from_slice(text).map_err(|_error| InvalidDocument::NotJson)?;
-    if depth(&document) > DEPTH_MAX { Err(InvalidDocument::TooComplex) } else { Ok(document) }
 }
 
 fn depth(value: &Value) -> usize {
@@ -205,10 +226,10 @@ fn base_path(servers: &Value) -> String {
 }
 
 /// Normalizes a path item: removes servers, and adds the document's security requirements to operations without any.
-fn path_item(mut item: Value, components: &Object, security: &Value, copies: &CopyBudget) -> Value {
+fn path_item(mut item: Value, components: &Object, security: &Value, budget: &GrowthBudget) -> Value {
     if let Some(component) = item["$ref"].as_str().and_then(|target| ComponentId::parse(target, Part::PathItem)) {
         let target = components.get("pathItems").and_then(|items| items.get(&component.name));
-        item = target.map(|item| copies.of(item)).unwrap_or_default();
+        item = target.map(|item| budget.copy(item)).unwrap_or_default();
     }
     let mut item = object(item);
     item.retain(|field, _| METHODS.contains(&&**field) || matches!(&**field, "parameters" | "summary" | "description"));
@@ -216,7 +237,7 @@ fn path_item(mut item: Value, components: &Object, security: &Value, copies: &Co
         if let Some(Value::Object(operation)) = item.get_mut(method) {
             operation.remove("servers");
             if !security.is_null() {
-                operation.entry("security").or_insert_with(|| copies.of(security));
+                operation.entry("security").or_insert_with(|| budget.copy(security));
             }
         }
     }
@@ -233,7 +254,7 @@ fn has_reference(value: &Value) -> bool {
 }
 
 /// Removes references to unknown components from one object. Returns false if the object must be dropped.
-fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<String>>) -> bool {
+fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<String>>, budget: &GrowthBudget) -> bool {
     let has = |section: &str, name: &str| known.get(section).is_some_and(|names| names.contains(name));
     let resolves = |reference: &str| {
         ComponentId::parse(reference, part).is_some_and(|component| has(component.section, &component.name))
@@ -269,7 +290,7 @@ fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<Str
         }
         Part::Operation => {
             let responses = object.entry("responses").or_insert_with(|| json!({}));
-            if responses.as_object().is_none_or(Object::is_empty) {
+            if responses.as_object().is_none_or(Object::is_empty) && budget.spend(2 * (OBJECT_BYTES + VALUE_BYTES)) {
                 *responses = json!({"default": {"description": ""}});
             }
             if let Some(security) = object.get_mut("security") {

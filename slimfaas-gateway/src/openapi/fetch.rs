@@ -4,25 +4,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
+use slimfaas_proxy::upstream::limit_http2;
 use slimfaas_runtime::net;
 use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector};
 use slimfaas_table::view::Endpoint;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::document::{self, ApiDocument, InvalidDocument};
+use super::document::{ApiDocument, InvalidDocument};
 
 /// Timeout for trying all paths of one function.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) const DOCUMENT_BYTES_MAX: usize = 2 << 20;
+const DOCUMENT_BYTES_MAX: usize = 2 << 20;
 
-/// Limits concurrent parsing, since a parsed document takes a multiple of its size.
-static PARSE_PERMITS: Semaphore = Semaphore::const_new(1);
+/// Size of a connection's read buffer or HTTP/2 window, in bytes.
+const BUFFER_BYTES: u16 = u16::MAX;
+
+/// Held while a document is parsed or merged, since the memory budget covers one parsed document.
+pub(super) static PARSING: Mutex<()> = Mutex::new(());
 
 /// Default document paths of FastAPI, ASP.NET Core, Swashbuckle, springdoc, NestJS and others.
 const USUAL_PATHS: [&str; 6] =
@@ -43,12 +48,14 @@ pub(super) enum FetchError {
     Http(#[from] hyper::Error),
     #[error("the document is larger than {} KiB, or truncated", .0 >> 10)]
     Body(usize),
+    #[error("the gateway failed to process the document, and will retry")]
+    Internal(#[source] std::io::Error),
     #[error(transparent)]
     InvalidDocument(#[from] InvalidDocument),
 }
 
-/// Fetches a function's document and minifies it. The request neither takes a slot nor keeps the function awake.
-/// The parsed document may take `memory` bytes.
+/// Fetches a function's document and normalizes it. The request neither takes a slot nor keeps the function awake.
+/// The parsed document may take `memory` bytes. Parsing blocks the thread.
 pub(super) async fn fetch(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
@@ -70,19 +77,18 @@ async fn fetch_any(
         ApiDocumentPath::Nowhere => &[],
     };
     let mut problem = FetchError::NotFound;
+    let bytes_max = DOCUMENT_BYTES_MAX.min(memory / 8);
     for candidate in paths {
-        let (status, body) = get(connector, endpoint, candidate, DOCUMENT_BYTES_MAX.min(memory / 8)).await?;
+        let (status, body) = get(connector, endpoint, candidate, bytes_max).await?;
         if status != StatusCode::OK {
             if matches!(path, ApiDocumentPath::At(_)) {
                 problem = FetchError::Status(status);
             }
             continue;
         }
-        let permit = PARSE_PERMITS.acquire().await.expect("it is never closed");
-        let parsed = tokio::task::spawn_blocking(move || compact(&body, memory)).await;
-        drop(permit);
-        match parsed.unwrap_or(Err(InvalidDocument::NotJson)) {
+        match normalize(&body, bytes_max, memory) {
             Ok(document) => return Ok(document),
+            Err(invalid @ InvalidDocument::TooComplex) => return Err(invalid.into()),
             // Single-page applications answer every path with a page.
             Err(invalid) => problem = invalid.into(),
         }
@@ -90,10 +96,15 @@ async fn fetch_any(
     Err(problem)
 }
 
-fn compact(text: &[u8], memory: usize) -> Result<Vec<u8>, InvalidDocument> {
-    let document = document::parse(text, memory)?;
-    let compact = document.to_string().into_bytes();
-    ApiDocument::within(document, memory).map(|_usable| compact)
+/// Returns the normal form. Storing that form charges a document for its expanded size, so that the budget of stored
+/// documents also limits the work of a merge.
+fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, InvalidDocument> {
+    let _parsing = PARSING.lock();
+    let normal = ApiDocument::read(text, memory)?.into_text().into_bytes();
+    if normal.len() > bytes_max {
+        return Err(InvalidDocument::TooComplex);
+    }
+    ApiDocument::read(&normal, memory).map(|_readable| normal)
 }
 
 /// Sends a GET request on a dedicated connection. The returned body is empty unless the status is 200.
@@ -102,7 +113,7 @@ async fn get(
     endpoint: &Endpoint,
     path: &str,
     bytes_max: usize,
-) -> Result<(StatusCode, Bytes), FetchError> {
+) -> Result<(StatusCode, Vec<u8>), FetchError> {
     let stream = connector.connect(&endpoint.url, endpoint.protocol, TIMEOUT).await.map_err(FetchError::Connection)?;
     let path = format!("{}{path}", endpoint.url.path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
@@ -111,14 +122,16 @@ async fn get(
     };
     let request = request.header(header::ACCEPT, "application/json").header(header::USER_AGENT, "slimfaas-openapi");
     let request = request.body(Empty::<Bytes>::new()).map_err(|_not_a_uri| FetchError::NotFound)?;
-    let io = TokioIo::new(stream);
     match endpoint.protocol {
         UpstreamProtocol::Http1 => {
-            let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
+            let (mut sender, connection) =
+                http1::Builder::new().max_buf_size(BUFFER_BYTES.into()).handshake(TokioIo::new(stream)).await?;
             net::drive(read(sender.send_request(request), bytes_max), connection).await
         }
         UpstreamProtocol::H2c => {
-            let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.initial_stream_window_size(u32::from(BUFFER_BYTES));
+            let (mut sender, connection) = builder.handshake(TokioIo::new(limit_http2(stream))).await?;
             net::drive(read(sender.send_request(request), bytes_max), connection).await
         }
     }
@@ -127,11 +140,19 @@ async fn get(
 async fn read(
     response: impl Future<Output = hyper::Result<Response<Incoming>>>,
     bytes_max: usize,
-) -> Result<(StatusCode, Bytes), FetchError> {
-    let (head, body) = response.await?.into_parts();
+) -> Result<(StatusCode, Vec<u8>), FetchError> {
+    let (head, mut body) = response.await?.into_parts();
     if head.status != StatusCode::OK {
-        return Ok((head.status, Bytes::new()));
+        return Ok((head.status, Vec::new()));
     }
-    let body = Limited::new(body, bytes_max).collect().await;
-    Ok((head.status, body.map_err(|_too_long_or_cut| FetchError::Body(bytes_max))?.to_bytes()))
+    // Frames are copied, since a list of tiny frames would take a multiple of their content.
+    let mut text = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let data = frame.map_err(|_truncated| FetchError::Body(bytes_max))?.into_data().unwrap_or_default();
+        if text.len() + data.len() > bytes_max {
+            return Err(FetchError::Body(bytes_max));
+        }
+        text.extend_from_slice(&data);
+    }
+    Ok((head.status, text))
 }

@@ -4,29 +4,42 @@ use std::cell::Cell;
 
 use serde_json::Value;
 
-/// Minimum size of a parsed object, in bytes.
-const OBJECT_BYTES: usize = 640;
+/// Minimum size of a parsed object in bytes: one node of a B-tree.
+pub(super) const OBJECT_BYTES: usize = 640;
 
-/// Estimates the memory of a text once it is parsed, in bytes.
+/// Size of a parsed value in bytes, with the spare capacity of its container and the allocation of a short string.
+pub(super) const VALUE_BYTES: usize = 96;
+
+/// Estimates the memory of a text once it is parsed, in bytes. Every key and value follows a punctuation mark.
 pub(super) fn tree_bytes(text: &[u8]) -> usize {
-    text.len() + text.iter().filter(|byte| matches!(byte, b'{' | b'[')).count() * OBJECT_BYTES
+    let cost = |byte: &u8| match byte {
+        b'{' => OBJECT_BYTES,
+        b'[' => 2 * VALUE_BYTES,
+        b',' | b':' => VALUE_BYTES,
+        _ => 1,
+    };
+    text.iter().map(cost).sum()
 }
 
-/// Memory budget for inlined copies, which could otherwise expand a small document into a huge one.
-pub(super) struct CopyBudget(Cell<usize>);
+/// Budget in bytes for what normalization adds to a document. Nothing is refunded, so it limits the work too.
+/// Exhaustion is final, and makes the document unusable.
+pub(super) struct GrowthBudget(Cell<usize>);
 
-impl CopyBudget {
+impl GrowthBudget {
     pub(super) fn new(bytes: usize) -> Self {
         Self(Cell::new(bytes))
     }
 
-    /// Copies `value`. Returns `Null` if the budget is exhausted, which makes the document unusable.
-    pub(super) fn of(&self, value: &Value) -> Value {
-        if self.is_exhausted() {
-            return Value::Null;
-        }
-        self.0.set(self.0.get().saturating_sub(tree_bytes(value.to_string().as_bytes())));
-        if self.is_exhausted() { Value::Null } else { value.clone() }
+    /// Charges `bytes`. Returns false if the budget is exhausted.
+    pub(super) fn spend(&self, bytes: usize) -> bool {
+        self.0.set(self.0.get().saturating_sub(bytes));
+        !self.is_exhausted()
+    }
+
+    /// Copies `value`. Returns `Null` if the budget is exhausted.
+    pub(super) fn copy(&self, value: &Value) -> Value {
+        let fits = !self.is_exhausted() && self.spend(VALUE_BYTES + tree_bytes(value.to_string().as_bytes()));
+        if fits { value.clone() } else { Value::Null }
     }
 
     pub(super) fn is_exhausted(&self) -> bool {

@@ -9,15 +9,14 @@ use serde_json::{Value, json};
 use super::document::{ApiDocument, Dialect};
 use super::parts::{Object, Part, references};
 
-/// Maximum size of a merged document in bytes. Functions that do not fit are listed as missing.
-pub(super) const MERGED_BYTES_MAX: usize = 16 << 20;
-
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 
 /// Returns the merged document as JSON. `read` returns a function's document, or the reason why it has none. Documents
-/// are read one at a time, so that only one parsed tree is in memory.
+/// are read one at a time, so that only one parsed tree is in memory. While operations and components exceed
+/// `bytes_max`, the function with the most is listed as missing.
 pub(super) fn merge<E>(
     functions: &[&str],
+    bytes_max: usize,
     read: impl Fn(usize) -> Result<Result<ApiDocument, String>, E>,
 ) -> Result<String, E> {
     let (mut merged, mut next) = (Merged::new(Dialect::V3_0), 0);
@@ -29,7 +28,7 @@ pub(super) fn merge<E>(
                 (merged, next) = (Merged::new(document.dialect), 0);
                 continue;
             }
-            Ok(document) => merged.add(name, document),
+            Ok(document) => merged.add(name, document, bytes_max),
             Err(reason) => merged.miss(name, &reason),
         }
         next += 1;
@@ -39,22 +38,29 @@ pub(super) fn merge<E>(
 
 struct Merged {
     dialect: Dialect,
-    tags: Vec<Value>,
+    functions: Vec<Contribution>,
     missing: Object,
-    /// Serialized members of the `paths` object, one string per function.
-    paths: Vec<String>,
-    components: BTreeMap<String, Vec<String>>,
+    bytes: usize,
+}
+
+/// One function's part of a merged document.
+struct Contribution {
+    name: String,
+    title: String,
+    /// Serialized members of the `paths` object.
+    paths: String,
+    /// Serialized members of each section of `components`.
+    components: BTreeMap<String, String>,
     bytes: usize,
 }
 
 impl Merged {
     fn new(dialect: Dialect) -> Self {
-        let (tags, missing, paths, components) = Default::default();
-        Self { dialect, tags, missing, paths, components, bytes: 0 }
+        Self { dialect, functions: Vec::new(), missing: Object::new(), bytes: 0 }
     }
 
     /// Adds a function's operations under its route on the gateway.
-    fn add(&mut self, name: &str, mut document: ApiDocument) {
+    fn add(&mut self, name: &str, mut document: ApiDocument, bytes_max: usize) {
         if self.dialect == Dialect::V3_1 {
             document.upgrade();
         }
@@ -66,16 +72,16 @@ impl Merged {
             let named = content.into_iter().map(|(component, value)| (component_name(name, &component), value));
             Some((section, members(named.collect::<Object>())))
         });
-        let components: Vec<(String, String)> = components.collect();
-        let bytes = paths.len() + components.iter().map(|(_, text)| text.len()).sum::<usize>();
-        if self.bytes + bytes > MERGED_BYTES_MAX {
-            return self.miss(name, FULL);
-        }
+        let components: BTreeMap<String, String> = components.collect();
+        let bytes = paths.len() + components.values().map(String::len).sum::<usize>();
         self.bytes += bytes;
-        self.tags.push(json!({"name": name, "description": document.title}));
-        self.paths.push(paths);
-        for (section, text) in components {
-            self.components.entry(section).or_default().push(text);
+        self.functions.push(Contribution { name: name.to_owned(), title: document.title, paths, components, bytes });
+        if self.bytes > bytes_max
+            && let Some(largest) = (0..self.functions.len()).max_by_key(|at| self.functions[*at].bytes)
+        {
+            let largest = self.functions.remove(largest);
+            self.bytes -= largest.bytes;
+            self.miss(&largest.name, FULL);
         }
     }
 
@@ -84,26 +90,35 @@ impl Merged {
     }
 
     fn into_text(self) -> String {
-        let version = match self.dialect {
-            Dialect::V3_0 => "3.0.3",
-            Dialect::V3_1 => "3.1.1",
-        };
+        let tags = self.functions.iter().map(|function| json!({"name": function.name, "description": function.title}));
         let mut rest = json!({
             "info": {"title": "Functions", "version": env!("CARGO_PKG_VERSION")},
             "servers": [{"url": "/"}],
-            "tags": self.tags,
+            "tags": tags.collect::<Value>(),
         });
         if !self.missing.is_empty() {
             rest["x-slimfaas-missing"] = self.missing.into();
         }
-        let sections = self.components.into_iter().map(|(section, all)| format!("\"{section}\":{{{}}}", all.join(",")));
-        format!(
-            "{{\"openapi\":\"{version}\",{},\"paths\":{{{}}},\"components\":{{{}}}}}",
-            members(rest),
-            self.paths.join(","),
-            sections.collect::<Vec<_>>().join(",")
-        )
+        let head = format!("{{\"openapi\":\"{}\",{},", self.dialect.version(), members(rest));
+        // The pieces are borrowed, so that the text is allocated once.
+        let mut pieces = vec![head.as_str()];
+        push_object(&mut pieces, "paths", self.functions.iter().map(|function| &function.paths));
+        pieces.push(",\"components\":{");
+        let sections: BTreeSet<_> = self.functions.iter().flat_map(|function| function.components.keys()).collect();
+        for (at, section) in sections.into_iter().enumerate() {
+            pieces.extend((at > 0).then_some(","));
+            push_object(&mut pieces, section, self.functions.iter().filter_map(|one| one.components.get(section)));
+        }
+        pieces.push("}}");
+        pieces.concat()
     }
+}
+
+/// Appends the pieces of `"name":{members}`.
+fn push_object<'a>(pieces: &mut Vec<&'a str>, name: &'a str, members: impl Iterator<Item = &'a String>) {
+    pieces.extend(["\"", name, "\":{"]);
+    pieces.extend(members.flat_map(|members| [",", members.as_str()]).skip(1));
+    pieces.push("}");
 }
 
 /// Serializes a JSON object without its outer braces.
@@ -111,6 +126,7 @@ fn members(object: impl Into<Value>) -> String {
     let mut text = object.into().to_string();
     text.pop();
     text.remove(0);
+    text.shrink_to_fit();
     text
 }
 

@@ -6,8 +6,12 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::document::{ApiDocument, InvalidDocument};
-use super::filter;
-use super::merge::{self, MERGED_BYTES_MAX};
+use super::{filter, merge};
+
+/// Memory limit of a parsed document, in bytes.
+const MEMORY: usize = 64 << 20;
+
+const MERGED_BYTES_MAX: usize = 1 << 20;
 
 const DOCUMENTS: [(&str, &str); 5] = [
     ("catalog", include_str!("tests/documents/fastapi.json")),
@@ -19,12 +23,16 @@ const DOCUMENTS: [(&str, &str); 5] = [
 
 fn read(name: &str) -> ApiDocument {
     let (_, text) = DOCUMENTS.iter().find(|(known, _)| *known == name).unwrap();
-    ApiDocument::read(text.as_bytes()).unwrap()
+    ApiDocument::read(text.as_bytes(), MEMORY).unwrap()
+}
+
+fn normalize(document: &Value) -> Result<ApiDocument, InvalidDocument> {
+    ApiDocument::read(document.to_string().as_bytes(), MEMORY)
 }
 
 fn merge(documents: &[(&str, ApiDocument)]) -> Value {
     let names: Vec<&str> = documents.iter().map(|(name, _)| *name).collect();
-    let Ok(text) = merge::merge(&names, |index| Ok::<_, Infallible>(Ok(documents[index].1.clone())));
+    let Ok(text) = merge::merge(&names, MERGED_BYTES_MAX, |index| Ok::<_, Infallible>(Ok(documents[index].1.clone())));
     serde_json::from_str(&text).unwrap()
 }
 
@@ -112,6 +120,20 @@ fn swagger_2_becomes_openapi_3() {
 }
 
 #[test]
+fn normal_form_survives_storage() {
+    for (name, _) in DOCUMENTS {
+        assert_eq!(ApiDocument::read(read(name).into_text().as_bytes(), MEMORY), Ok(read(name)), "{name}");
+    }
+}
+
+#[test]
+fn largest_function_makes_room_for_others() {
+    let document = |bytes: usize| with_item(&json!({"get": {"summary": "x".repeat(bytes)}}), &json!([]));
+    let merged = merge(&[("a", document(MERGED_BYTES_MAX - 1000)), ("b", document(1000))]);
+    assert!(merged["paths"]["/function/b/x"].is_object() && merged["x-slimfaas-missing"]["a"].is_string());
+}
+
+#[test]
 fn private_paths_leave_no_trace() {
     let merged =
         merged(&["catalog", "orders"], |path| path == "/products/{product_id}/image" || path == "/orders/{id}");
@@ -129,7 +151,7 @@ fn links_lead_to_visible_operations() {
         json!({"next": {"operationId": "two"}, "hidden": {"operationId": "three"}, "other": {"operationRef": "#/x"}});
     let item = |id: &str| json!({"get": {"operationId": id, "responses": {"200": {"links": links}}}});
     let document = json!({"openapi": "3.0.0", "paths": {"/1": item("one"), "/2": item("two"), "/3": item("three")}});
-    let mut document = ApiDocument::new(document).unwrap();
+    let mut document = normalize(&document).unwrap();
     filter::retain(&mut document, |path| path != "/3");
     let merged = merge(&[("f", document)]);
     let links = &merged["paths"]["/function/f/1"]["get"]["responses"]["200"]["links"];
@@ -153,7 +175,7 @@ fn with_item(item: &Value, servers: &Value) -> ApiDocument {
         "paths": {"/x": item},
         "components": {"schemas": {"A b": {"type": "string"}, "C": {"$ref": "other.json"}}},
     });
-    ApiDocument::new(document).unwrap()
+    normalize(&document).unwrap()
 }
 
 fn path_of(server: &Value) -> Option<String> {
@@ -217,7 +239,7 @@ fn rejects_other_formats() {
         (r#"{"openapi": 3}"#, InvalidDocument::UnknownVersion),
         (r#"{"swagger": "1.2"}"#, InvalidDocument::UnknownVersion),
     ] {
-        assert_eq!(ApiDocument::read(text.as_bytes()), Err(expected), "{text}");
+        assert_eq!(ApiDocument::read(text.as_bytes(), MEMORY), Err(expected), "{text}");
     }
 }
 
@@ -249,10 +271,10 @@ fn rejects_documents_that_expand_excessively() {
         // The nesting is deeper than some parsers accept.
         format!(r#"{{{new},"x":{}{}}}"#, "[".repeat(60), "]".repeat(60)),
     ] {
-        assert_eq!(ApiDocument::read(text.as_bytes()), Err(InvalidDocument::TooComplex), "{}", &text[..200]);
+        assert_eq!(ApiDocument::read(text.as_bytes(), MEMORY), Err(InvalidDocument::TooComplex), "{}", &text[..200]);
     }
     let deep = format!(r#"{{{new},"x":{}{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
-    assert_eq!(ApiDocument::read(deep.as_bytes()), Err(InvalidDocument::NotJson));
+    assert_eq!(ApiDocument::read(deep.as_bytes(), MEMORY), Err(InvalidDocument::NotJson));
 }
 
 #[test]
@@ -274,7 +296,7 @@ fn functions_cannot_replace_components_of_others() {
             "paths": {"/x": {"get": {"operationId": name, "responses": {"200": response}}}},
             "components": {"schemas": {name: {"description": text}}},
         });
-        ApiDocument::new(document).unwrap()
+        normalize(&document).unwrap()
     };
     let merged = merge(&[("shop", document("eu.Order", "bad")), ("shop.eu", document("Order", "good"))]);
     check_references(&merged);
@@ -369,7 +391,7 @@ proptest! {
     fn every_reference_resolves_and_nothing_private_remains(one in document(), other in document()) {
         for allows_secrets in [false, true] {
             let read = |document: &Value| {
-                let mut document = ApiDocument::new(document.clone()).unwrap();
+                let mut document = normalize(document).unwrap();
                 filter::retain(&mut document, |path| path == "/a" || allows_secrets);
                 document
             };
@@ -386,7 +408,7 @@ proptest! {
         let mut document: Value = serde_json::from_str(text).unwrap();
         let mut position = position.index(count(&document));
         replace(&mut document, &mut position, &junk);
-        if let Ok(mut document) = ApiDocument::new(document) {
+        if let Ok(mut document) = normalize(&document) {
             filter::retain(&mut document, |path| !path.contains("admin"));
             check_references(&merge(&[(name, document)]));
         }

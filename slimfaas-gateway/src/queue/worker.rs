@@ -56,7 +56,7 @@ const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
-/// Delivers assigned requests. Runs on the control runtime; the calls themselves are made on the cores.
+/// Delivers assigned requests. Runs on Raft's thread; the calls themselves are made on the cores.
 pub struct QueueWorker {
     store: Store,
     bodies: Bodies,

@@ -81,7 +81,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
 /// The benchmark is part of the black-box package, which creates nodes and pods from cgroups.
 fn identity() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "the eBPF programs need root");
-    let object = ebpf::build(ebpf::EbpfVariant::Silent)?;
+    let object = ebpf::build()?;
     let mut bench = cargo(&["bench", "--package", "slimfaas-tests", "--bench", "identity"]);
     run_command(bench.env(ebpf::OBJECT_VARIABLE, object).env("SLIMFAAS_REQUIRE", "all"))
 }

@@ -84,7 +84,7 @@ fn measure_paged_out() -> Result<()> {
     measure("paged out", PAGE_OUT_AT_ONCE)
 }
 
-fn measure(how: &str, page_out: (&str, &str)) -> Result<()> {
+fn measure(how: &str, page_out: &str) -> Result<()> {
     let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
     let applications = applications()?;
     let Some(fixture) = install(&format!("applications-{}", how.replace(' ', "-")), &[QUIET, page_out])? else {

@@ -86,7 +86,6 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             pod_name: "slimfaas-0".to_owned(),
             peer_port: 1,
             shares_key: false,
-            salt: None,
         };
         let cluster = KubeCluster::connect(options, Table::new(NAMESPACE)).await?;
         let (_trigger, end) = drain::channel();

@@ -80,7 +80,7 @@ impl ImageName {
 /// agent's.
 pub(crate) fn build_for_tests() -> Result<(Vec<PathBuf>, Option<String>)> {
     let mut names = vec![ImageName::Gateway, ImageName::Example, ImageName::Kafka];
-    let no_agent = ebpf::build(ebpf::EbpfVariant::Silent).err().map(|error| format!("{error:#}"));
+    let no_agent = ebpf::build().err().map(|error| format!("{error:#}"));
     if no_agent.is_none() {
         names.push(ImageName::Agent);
     }
@@ -122,7 +122,7 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
             }
             ImageName::Agent => {
                 strip(agent.as_ref(), &binary)?;
-                copy(&ebpf::build(ebpf::EbpfVariant::Silent)?, &binary.with_file_name(ebpf::OBJECT), 0o644)?;
+                copy(&ebpf::build()?, &binary.with_file_name(ebpf::OBJECT), 0o644)?;
             }
         }
         let own = pack_layer(scratch, &root)?;

@@ -5,12 +5,13 @@ use http::HeaderValue;
 use http::uri::PathAndQuery;
 use slimfaas_model::request::{QueuedBody, RequestPayload};
 use slimfaas_proxy::fast_path::codec::FastPathRequest;
+use slimfaas_proxy::headers::is_forwarded;
 use slimfaas_proxy::router::{Route, route};
 use slimfaas_proxy::upstream::{prepare, write_request};
 
 pub fn check(input: &[u8]) -> Option<()> {
     let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("function:8080"));
-    let (request, head) = FastPathRequest::read(input, &peer, 64 * 1024, &mut BytesMut::new())?;
+    let (request, head) = FastPathRequest::read(input, &peer, 64 * 1024, |_| false, &mut BytesMut::new())?;
     let mut direct = BytesMut::new();
     request.write_head(&host, "", &mut direct);
 
@@ -23,6 +24,7 @@ pub fn check(input: &[u8]) -> Option<()> {
     };
     assert_eq!(call, request.call());
     assert_eq!(is_async, request.is_async);
+    assert_eq!(is_forwarded(&parts.headers), request.is_forwarded);
     prepare(&mut parts, call.path_offset, &peer, &[]);
     let by_hyper = write_request(&parts, &host, Some(request.length));
 

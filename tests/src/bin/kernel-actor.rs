@@ -51,9 +51,14 @@ impl Actor {
             ["listen", address] => self.listen(address.parse()?, true),
             // Like any other server.
             ["listen-plainly", address] => self.listen(address.parse()?, false),
+            // Like a server in Go.
+            ["listen-multipath", address] => self.listen_multipath(address.parse()?),
             ["accept"] => self.accept(),
             ["ask"] => self.ask(),
             ["connect", address] => self.connect(address.parse()?),
+            ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
+            ["syn", address, millis] => syn(address.parse()?, Duration::from_millis(millis.parse()?)),
+            ["respond", body] => self.respond(body),
             ["knock", address, millis] => knock(address.parse()?, Duration::from_millis(millis.parse()?)),
             ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
             // A connection, a byte and back: both ends work.
@@ -106,6 +111,18 @@ impl Actor {
         Ok(port.to_string())
     }
 
+    /// Listens with MPTCP, or with TCP if the kernel lacks it.
+    fn listen_multipath(&mut self, address: SocketAddr) -> Result<String> {
+        let domain = socket2::Domain::for_address(address);
+        let Ok(socket) = socket2::Socket::new(domain, socket2::Type::STREAM, Some(socket2::Protocol::MPTCP)) else {
+            return self.listen(address, false);
+        };
+        socket.bind(&address.into())?;
+        socket.listen(16)?;
+        socket.set_nonblocking(true)?;
+        Ok(self.listener.insert(socket.into()).local_addr()?.port().to_string())
+    }
+
     fn accept(&mut self) -> Result<String> {
         let listener = self.listener.as_ref().context("nothing listens")?;
         let deadline = Instant::now() + TIMEOUT;
@@ -130,11 +147,23 @@ impl Actor {
         let peer = stream.peer_addr()?.ip().to_canonical();
         Ok(match kernel_caller(stream)? {
             Some(reply) => {
-                let (identity, namespace, flags) = (reply.identity.0, reply.namespace.0, reply.flags.0);
+                let (identity, namespace, flags) = (reply.identity.0, reply.entry.namespace.a, reply.entry.flags.0);
                 format!("caller {identity} {} {namespace} {flags} {peer}", reply.verdict)
             }
             None => format!("unanswered {peer}"),
         })
+    }
+
+    /// Responds with `body` to a request on the next connection. Returns the request's body, which must be JSON.
+    fn respond(&mut self, body: &str) -> Result<String> {
+        self.accept()?;
+        let mut stream = self.accepted.take().context("nothing was accepted")?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut reader = io::BufReader::new(&stream);
+        while reader.read_line(&mut String::new())? > "\r\n".len() {}
+        let request = serde_json::Deserializer::from_reader(reader).into_iter::<serde_json::Value>().next();
+        write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+        Ok(request.context("the request has no body")??.to_string())
     }
 
     /// Accepts all further connections, and reads and discards their data.
@@ -172,6 +201,14 @@ impl Actor {
         }
     }
 
+    /// Connects as the gateway does to the sources of triggers.
+    fn connect_anonymously(&mut self, address: SocketAddr) -> Result<String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let stream = runtime.block_on(slimfaas_runtime::net::connect_anonymously(address))?;
+        self.opened.push(stream.into_std()?);
+        Ok("connected".to_owned())
+    }
+
     fn exchange(&mut self) -> Result<String> {
         let stream = self.opened.last_mut().context("nothing was opened")?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -188,6 +225,16 @@ impl Actor {
         stream.read_exact(&mut byte)?;
         stream.write_all(&byte)?;
         Ok("echoed".to_owned())
+    }
+}
+
+/// Attempts one connection, and closes it.
+fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
+    match socket.connect_timeout(&address.into(), timeout) {
+        // A stalled process can report a timeout for a connection that is established.
+        Err(error) if socket.peer_addr().is_err() => unconnected(socket.take_error()?.unwrap_or(error)),
+        _ => Ok("connected".to_owned()),
     }
 }
 

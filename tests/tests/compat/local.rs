@@ -82,7 +82,7 @@ fn evaluates_queries_over_the_samples_of_triggers() -> Result<()> {
         (json!({"query": "1", "deployment": "absent"}), "names no function"),
         (json!({"query": "1", "source": "jobs"}), "needs deployment"),
         (json!({"query": "1", "deployment": "scaled", "source": "jobs"}), "no such source"),
-        (json!({"query": "x{a=~\"b\"} + ".repeat(9) + "1"}), "regular expressions"),
+        (json!({"query": "x{a=~\"b{500}\"} + ".repeat(9) + "1"}), "regular expressions"),
     ] {
         let answer = evaluate(&body)?;
         assert!(answer.status == 400 && answer.text().contains(error), "{body}: {}", answer.without_date());

@@ -20,8 +20,7 @@ const PAGES: &[(&str, &str)] = &[
     ("jobs", "import"),
     ("jobs/import", "Runs"),
     ("gateways", "leads"),
-    ("api", "/hello/{name}"),
-    ("api/catalog/post%20%2Ffibonacci", "Copy as curl"),
+    ("api", "serve an OpenAPI document"),
 ];
 const SCREENS: &[Screen] = &[
     Screen { width: 320, height: 640, is_dark: false },

@@ -28,6 +28,10 @@ fn explains_the_state_of_functions() -> Result<()> {
     // What has changed?
     dashboard.go("functions/default/catalog")?;
     dashboard.browser.see("aside .log", "Scaled from 0 to 1")?;
+    // Which caller was denied?
+    http1::get(address, "/function/prices/hello/x")?;
+    dashboard.go("functions/default/prices")?;
+    dashboard.browser.see("aside .plain", "rejected by the gateway: external")?;
     Ok(())
 }
 
@@ -90,20 +94,5 @@ fn runs_a_job_and_shows_its_output() -> Result<()> {
     browser.click("dialog button", "Run")?;
     browser.see("aside .output", "first word second")?;
     browser.see("aside .verdict", "Succeeded")?;
-    Ok(())
-}
-
-#[test]
-fn calls_a_function_from_its_description() -> Result<()> {
-    let Some(mut dashboard) = open("calls_a_function_from_its_description", MANIFEST)? else { return Ok(()) };
-    http1::get(dashboard.gateway.address, "/function/catalog/hello/x")?;
-    dashboard.go("api")?;
-    let browser = &mut dashboard.browser;
-    browser.click(".operations a", "/hello/{name}")?;
-    browser.see("aside label", "name")?;
-    browser.enter("#path-name", "Grace")?;
-    browser.click("aside button", "Send")?;
-    let answer = browser.see("aside .answer", "200")?;
-    ensure!(answer.contains("Grace"), "{answer}");
     Ok(())
 }

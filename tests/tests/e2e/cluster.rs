@@ -28,8 +28,8 @@ const POLL_MAX: Duration = Duration::from_millis(500);
 pub(super) enum ClusterAccess {
     /// The test only uses its own namespaces.
     Shared,
-    /// The test installs agents, of which a node can run only one. Gateways without a salt ignore the agents' tags, so
-    /// `Shared` tests are not affected.
+    /// The test installs agents, of which a node can run only one. The gateways of `Shared` tests lack the label
+    /// by which agents find them, so those tests are not affected.
     Agents,
     /// The test disrupts the control plane and runs alone.
     Exclusive,
@@ -53,7 +53,6 @@ impl ClusterAccess {
 
 /// One test's connection to the cluster.
 pub(super) struct Cluster {
-    pub(super) access: ClusterAccess,
     pub(super) kubectl: PathBuf,
     proxy_address: SocketAddr,
     _proxy: KubectlProxy,
@@ -80,7 +79,7 @@ impl Cluster {
         let kubectl = variable("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
         let locks = access.lock().context("cannot lock the cluster")?;
         let (proxy, proxy_address) = KubectlProxy::start(&kubectl)?;
-        let cluster = Self { access, kubectl, proxy_address, _proxy: proxy, _locks: locks };
+        let cluster = Self { kubectl, proxy_address, _proxy: proxy, _locks: locks };
         cluster.nodes().context("the cluster of KUBECONFIG does not respond")?;
         Ok(cluster)
     }
@@ -94,6 +93,19 @@ impl Cluster {
     pub(super) fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
         let arguments = ["apply", "--server-side", "--namespace", namespace, "--filename=-"];
         self.run(&arguments, Some(yaml)).map(drop)
+    }
+
+    /// Applies manifests client-side, which overwrites the fields of other clients.
+    pub(super) fn overwrite(&self, yaml: &str) -> Result<()> {
+        self.run(&["apply", "--filename=-"], Some(yaml)).map(drop)
+    }
+
+    /// Returns the names of the nodes; fails unless there are two.
+    pub(super) fn two_nodes(&self) -> Result<[String; 2]> {
+        let listed = self.nodes()?;
+        let items = listed["items"].as_array().into_iter().flatten();
+        let names = items.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect::<Vec<_>>();
+        names.try_into().ok().context("the cluster needs two nodes")
     }
 
     /// Returns the NodeList.

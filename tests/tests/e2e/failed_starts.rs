@@ -78,6 +78,8 @@ fn causes() -> Vec<Cause> {
     let mount = json!({"volumeMounts": [{"name": "keys", "mountPath": "/keys"}]});
     let claim = json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "absent"}}]});
     let probe = json!({"tcpSocket": {"port": 81}, "periodSeconds": 2});
+    // The other functions declare no port. That warning must not hide the cause.
+    let ports = json!([{"containerPort": 8080}]);
     let mut init = container("setup");
     init["command"] = json!(["/usr/bin/slimfaas", "example-job", "--exit-code=3"]);
     let mut causes = vec![
@@ -91,7 +93,7 @@ fn causes() -> Vec<Cause> {
         Cause::pod("paused", "Deployment is paused", json!({})).with("/spec", json!({"paused": true})),
         Cause::pod("dependent", "exceeded quota", json!({})).annotated("SlimFaas/DependsOn", "quota"),
         Cause::pod("mount", "MountVolume.SetUp failed", secret).with("/spec/template/spec/containers/0", mount),
-        Cause::container("image", "is not present with pull policy", json!({"image": "absent:1"})),
+        Cause::container("image", "is not present with pull policy", json!({"image": "absent:1", "ports": ports})),
         Cause::container("config", "CreateContainerConfigError", json!({"envFrom": [{"configMapRef": {"name": "x"}}]})),
         Cause::pod("init", "init container setup ended with exit code 3", json!({"initContainers": [init]})),
         Cause::pod("node", "node affinity/selector", json!({"nodeSelector": {"absent": "true"}})).waiting(),

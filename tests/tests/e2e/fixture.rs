@@ -1,7 +1,7 @@
 //! A namespace with a gateway in it.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -9,15 +9,10 @@ use serde_json::{Value, json};
 use slimfaas_tests::http1::{Answer, Connection};
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
-use slimfaas_tests::require::skip_or_fail;
 
+use super::agents::Agents;
 use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
-/// Salt of workload identities. The tests know it and the tag key, so they can forge tags.
-pub(super) const SALT: &str = "000102030405060708090a0b0c0d0e0f";
-pub(super) const TAG_KEY: &str = "0f0e0d0c0b0a09080706050403020100";
-/// Label selector of the agents' pods.
-const AGENTS: &str = "app.kubernetes.io/component=agent";
 /// Keeps pods out of the `BestEffort` class, whose CPU weight is so low that a start takes minutes on a busy machine.
 const DEFAULT_CPU_REQUEST: &str = "\
 apiVersion: v1
@@ -32,24 +27,21 @@ pub(super) struct Fixture {
     pub(super) namespace: String,
     /// Address of the gateway's Service.
     pub(super) address: SocketAddr,
+    /// The node agents that this test installed. Without them, the gateway ignores those of other tests.
+    agents: Option<Agents>,
 }
 
 /// Settings in which a test's installation differs from `deploy/kustomize/overlays/dev`.
 pub(super) struct Install<'a> {
     pub(super) replicas: u32,
     pub(super) env: &'a [(&'a str, &'a str)],
-    /// Installs node agents that attach to this cgroup (a path inside their pods), so that processes outside the
-    /// cluster are not affected.
-    pub(super) agents_cgroup: Option<&'a str>,
-    /// Enables freezing, with these environment variables for the agents.
-    pub(super) freezing: Option<&'a [(&'a str, &'a str)]>,
     /// Keeps all other tests off the cluster.
     pub(super) is_exclusive: bool,
 }
 
 impl Default for Install<'_> {
     fn default() -> Self {
-        Self { replicas: 1, env: &[], agents_cgroup: None, freezing: None, is_exclusive: false }
+        Self { replicas: 1, env: &[], is_exclusive: false }
     }
 }
 
@@ -60,35 +52,43 @@ impl Fixture {
         let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
         cluster.kubectl(&["create", "namespace", &namespace])?;
         cluster.apply(&namespace, DEFAULT_CPU_REQUEST)?;
-        Ok(Some(Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)) }))
+        Ok(Some(Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)), agents: None }))
+    }
+
+    /// Like [`Self::empty`], and installs node agents with these chart values.
+    pub(super) fn with_agents(test: &str, values: &[&str]) -> Result<Option<Self>> {
+        let Some(agents) = Agents::install(test, values)? else { return Ok(None) };
+        let Some(mut fixture) = Self::empty(test, ClusterAccess::Shared)? else { return Ok(None) };
+        fixture.agents = Some(agents);
+        Ok(Some(fixture))
+    }
+
+    pub(super) fn agents(&self) -> &Agents {
+        self.agents.as_ref().expect("the fixture was created with agents")
     }
 
     /// Installs a gateway and waits until its Service works. Returns `None` if the test is skipped.
     pub(super) fn install(test: &str, install: &Install<'_>) -> Result<Option<Self>> {
-        let access = match install {
-            Install { is_exclusive: true, .. } => ClusterAccess::Exclusive,
-            Install { agents_cgroup: Some(_), .. } => ClusterAccess::Agents,
-            _ => ClusterAccess::Shared,
-        };
+        let access = if install.is_exclusive { ClusterAccess::Exclusive } else { ClusterAccess::Shared };
         Self::empty(test, access)?.map(|fixture| fixture.with_gateway(install)).transpose()
     }
 
     /// Installs a gateway into the namespace and waits until its Service works.
     pub(super) fn with_gateway(mut self, install: &Install<'_>) -> Result<Self> {
-        if install.agents_cgroup.is_some() {
-            let secrets = json!({"salt": SALT, "current": TAG_KEY});
-            let name = json!({"name": "slimfaas-identity"});
-            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": name, "stringData": secrets});
-            self.cluster.apply(&self.namespace, &secret.to_string())?;
+        self.apply(&self.render(install)?)?;
+        self.address = self.service_address("slimfaas", 5000)?;
+        if let Some(agents) = &self.agents {
+            agents.wait_ready().with_context(|| agents.logs())?;
         }
-        let manifests = self.render(install)?;
-        self.cluster.apply(&self.namespace, &manifests)?;
-        let service = self.get("service", "slimfaas")?;
-        let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
-        self.address = SocketAddr::new(ip.parse()?, 5000);
         self.wait_ready("slimfaas", install.replicas)?;
         wait("kube-proxy routes to the gateway", TIMEOUT, || Ok((self.call("/ready")?.status == 200).then_some(())))?;
         Ok(self)
+    }
+
+    pub(super) fn service_address(&self, name: &str, port: u16) -> Result<SocketAddr> {
+        let service = self.get("service", name)?;
+        let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
+        Ok(SocketAddr::new(ip.parse()?, port))
     }
 
     /// Renders the manifests of `deploy/` with the test's settings.
@@ -103,7 +103,7 @@ impl Fixture {
                 |variable| json!({"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": variable}),
             ),
         );
-        if install.agents_cgroup.is_some() {
+        if self.agents.is_some() {
             // One gateway per node, however the pods of other tests load the nodes.
             let path = "/spec/template/spec/topologySpreadConstraints/0/whenUnsatisfiable";
             patch.push(json!({"op": "replace", "path": path, "value": "DoNotSchedule"}));
@@ -114,27 +114,10 @@ impl Fixture {
             "resources": [pathdiff(&base, scratch.path())?],
             "patches": [{"target": {"kind": "StatefulSet", "name": "slimfaas"}, "patch": serde_json::to_string(&patch)?}],
         });
-        if let Some(cgroup) = install.agents_cgroup {
-            let component = |name: &str| pathdiff(&root.join("deploy/kustomize/components").join(name), scratch.path());
-            let mut components = vec![component("agent")?];
-            let root = ("SLIMFAAS_CGROUP", cgroup);
-            let container = |name: &str, options: &[(&str, &str)]| {
-                let env = options.iter().chain([&root]).map(|(name, value)| json!({"name": name, "value": value}));
-                json!({"name": name, "imagePullPolicy": "Never", "env": env.collect::<Vec<_>>()})
-            };
-            let mut containers = vec![container("agent", install.freezing.unwrap_or_default())];
-            if install.freezing.is_some() {
-                components.push(component("freezing")?);
-                containers.push(container("watchdog", &[]));
-            }
-            let patch = json!({
-                "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "slimfaas-agent"},
-                "spec": {"template": {"spec": {"containers": containers}}},
-            });
-            kustomization["components"] = json!(components);
-            kustomization["images"] = json!([{"name": "slimfaas-agent", "newTag": "dev"}]);
+        if self.agents.is_none() {
+            let patch = json!([{"op": "remove", "path": "/metadata/labels/slimfaas.io~1gateway"}]);
             let patches = kustomization["patches"].as_array_mut().context("a list")?;
-            patches.push(json!({"target": {"kind": "DaemonSet"}, "patch": patch.to_string()}));
+            patches.push(json!({"target": {"kind": "ServiceAccount"}, "patch": patch.to_string()}));
         }
         std::fs::write(scratch.path().join("kustomization.yaml"), kustomization.to_string())?;
         let dir = scratch.path().to_str().context("the path is not UTF-8")?;
@@ -223,11 +206,9 @@ impl Fixture {
         })
     }
 
-    /// Deletes the agents and their cluster-wide RBAC objects, and waits until the nodes are free for other agents.
-    fn delete_agents(&self) -> Result<()> {
-        self.kubectl(&["delete", "daemonset", "slimfaas-agent", "--ignore-not-found"])?;
-        wait("no agent runs", TIMEOUT, || Ok(self.list("pods", AGENTS)?.is_empty().then_some(())))?;
-        self.cluster.kubectl(&["delete", "clusterrole,clusterrolebinding", "slimfaas-agent"]).map(drop)
+    /// Returns the recent logs of the gateways, and of the agents if the test has them.
+    pub(super) fn logs(&self) -> String {
+        format!("{}\n{}", self.gateway_logs(), self.agents.as_ref().map(Agents::logs).unwrap_or_default())
     }
 
     pub(super) fn gateway_logs(&self) -> String {
@@ -239,50 +220,13 @@ impl Fixture {
 impl Drop for Fixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            report::line(format_args!("{}", self.gateway_logs()));
-        }
-        if self.cluster.access == ClusterAccess::Agents
-            && let Err(error) = self.delete_agents()
-        {
-            report::line(format_args!("failed to delete the agents: {error:#}"));
+            report::line(format_args!("{}", self.logs()));
         }
         let deleted = self.cluster.kubectl(&["delete", "namespace", &self.namespace, "--wait=false"]);
         if let Err(error) = deleted {
             report::line(format_args!("{error:#}"));
         }
     }
-}
-
-/// Environment variables with which `cargo xtask test` describes its cluster.
-const CLUSTER_CGROUP: &str = "SLIMFAAS_CLUSTER_CGROUP";
-const NO_AGENT: &str = "SLIMFAAS_NO_AGENT";
-
-/// Returns the cgroup of all processes of the cluster, or `None` if the test is skipped because no agent can run.
-pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let cgroup = variable(CLUSTER_CGROUP);
-    let lack = match cgroup {
-        None => Some(format!("{CLUSTER_CGROUP} is not set: the cluster is not one of cargo xtask on this machine")),
-        Some(_) => variable(NO_AGENT),
-    };
-    if let Some(lack) = lack {
-        skip_or_fail("e2e", test, lack);
-        return None;
-    }
-    cgroup.map(PathBuf::from)
-}
-
-/// Finds the cgroup of the pod `uid` in the tree `below`.
-pub(super) fn pod_cgroup(below: &Path, uid: &str) -> Option<PathBuf> {
-    let entries = std::fs::read_dir(below).ok()?.flatten();
-    let mut dirs = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
-    dirs.find_map(|dir| if dir.ends_with(format!("pod{uid}")) { Some(dir) } else { pod_cgroup(&dir, uid) })
-}
-
-/// Translates the path of a cgroup on this machine to its path inside the agents' pods.
-pub(super) fn in_agents(cgroup: &Path) -> Result<String> {
-    let path = Path::new("/host/cgroup").join(cgroup.strip_prefix("/sys/fs/cgroup")?);
-    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
 pub(super) fn repository() -> &'static Path {

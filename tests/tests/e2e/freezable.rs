@@ -9,34 +9,16 @@ use serde_json::{Value, json};
 use slimfaas_tests::http1;
 
 use super::cluster::{TIMEOUT, wait};
-use super::fixture::{Fixture, Install, cluster_cgroup, in_agents};
+use super::fixture::{Fixture, Install};
 
-pub(super) const NEVER_PAGE_OUT: (&str, &str) = ("SLIMFAAS_PAGE_OUT_SECONDS", "1000000");
-pub(super) const PAGE_OUT_AT_ONCE: (&str, &str) = ("SLIMFAAS_PAGE_OUT_SECONDS", "0");
-pub(super) const QUIET: (&str, &str) = ("SLIMFAAS_FREEZE_QUIET_SECONDS", "1");
+pub(super) const NEVER_PAGE_OUT: &str = "freezing.pageOutSeconds=1000000";
+pub(super) const PAGE_OUT_AT_ONCE: &str = "freezing.pageOutSeconds=0";
+pub(super) const QUIET: &str = "freezing.quietSeconds=1";
 
-/// Installs a gateway, and freezing agents with the environment `options`. Returns `None` if the test is skipped.
-pub(super) fn install(test: &str, options: &[(&str, &str)]) -> Result<Option<Fixture>> {
-    let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
-    let in_pod = in_agents(&cgroup)?;
-    let agents_cgroup = Some(&*in_pod);
-    let Some(fixture) =
-        Fixture::install(test, &Install { agents_cgroup, freezing: Some(options), ..Install::default() })?
-    else {
-        return Ok(None);
-    };
-    let ready = wait("the agents are ready", TIMEOUT, || {
-        let status = &fixture.get("daemonset", "slimfaas-agent")?["status"];
-        let all = status["desiredNumberScheduled"].as_u64().filter(|count| *count > 0);
-        Ok((all.is_some() && status["numberReady"].as_u64() == all).then_some(()))
-    });
-    ready.with_context(|| {
-        let selector = "--selector=app.kubernetes.io/component=agent";
-        let logs = fixture.kubectl(&["logs", selector, "--tail=20", "--prefix", "--all-containers"]);
-        let described = fixture.kubectl(&["describe", "pods", selector]);
-        format!("{}\n{}", logs.unwrap_or_default(), described.unwrap_or_default())
-    })?;
-    Ok(Some(fixture))
+/// Installs a gateway, and freezing agents with these chart values. Returns `None` if the test is skipped.
+pub(super) fn install(test: &str, values: &[&str]) -> Result<Option<Fixture>> {
+    let fixture = Fixture::with_agents(test, &[values, &["freezing.enabled=true"]].concat())?;
+    fixture.map(|fixture| fixture.with_gateway(&Install::default())).transpose()
 }
 
 /// Returns a Deployment with one pod, and its Service. The fields of `container` override those of its container.
@@ -70,11 +52,7 @@ pub(super) fn function(name: &str, container: &Value) -> Value {
 /// Waits until the gateway reports all pods of the function as frozen.
 pub(super) fn wait_frozen(fixture: &Fixture, name: &str) -> Result<()> {
     let outcome = wait(&format!("{name} is frozen"), TIMEOUT, || Ok(is_frozen(fixture, name)?.then_some(())));
-    outcome.with_context(|| {
-        let selector = "--selector=app.kubernetes.io/component=agent";
-        let logs = fixture.kubectl(&["logs", selector, "--tail=20", "--prefix", "--all-containers"]);
-        format!("{}\n{}", fixture.status(name).unwrap_or_default(), logs.unwrap_or_default())
-    })
+    outcome.with_context(|| format!("{}\n{}", fixture.status(name).unwrap_or_default(), fixture.logs()))
 }
 
 pub(super) fn is_frozen(fixture: &Fixture, name: &str) -> Result<bool> {
@@ -96,8 +74,7 @@ pub(super) fn wait_serving(fixture: &Fixture, name: &str) -> Result<SocketAddr> 
         ensure!(fixture.call(&format!("/function/{name}/"))?.status == 200);
         Ok((fixture.get("deployment", name)?["status"]["readyReplicas"] == 1).then_some(()))
     })?;
-    let address = fixture.get("service", name)?["spec"]["clusterIP"].as_str().context("an address")?.parse()?;
-    let address = SocketAddr::new(address, 80);
+    let address = fixture.service_address(name, 80)?;
     wait("kube-proxy routes to the function", TIMEOUT, || {
         Ok((http1::get(address, "/")?.status == 200).then_some(address))
     })

@@ -3,7 +3,6 @@
 mod exec_probes;
 mod soak;
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -14,8 +13,9 @@ use slimfaas_tests::random::Random;
 use slimfaas_tests::report;
 
 use super::cluster::{TIMEOUT, wait};
-use super::fixture::{cluster_cgroup, pod_cgroup};
-use super::freezable::{deploy, function, install, is_frozen, pod_of, wait_frozen, wait_serving};
+use super::fixture::Fixture;
+use super::freezable::{QUIET, deploy, function, install, is_frozen, pod_of, wait_frozen, wait_serving};
+use super::pods::{is_stopped, pod_cgroup};
 
 /// Environment variable with the number of randomly timed requests; a soak run uses 2000.
 const CYCLES: &str = "SLIMFAAS_FREEZE_CYCLES";
@@ -24,8 +24,9 @@ const FUNCTIONS: usize = 8;
 
 #[test]
 fn idle_functions_are_frozen_and_thawed_by_requests() -> Result<()> {
-    let options = &[("SLIMFAAS_FREEZE_QUIET_SECONDS", "1")];
-    let Some(fixture) = install("idle_functions_are_frozen", options)? else { return Ok(()) };
+    let Some(fixture) = install("idle_functions_are_frozen", &[QUIET])? else { return Ok(()) };
+    deploy(&fixture, "moved", &json!({}))?;
+    let idle_since = Instant::now();
     let tcp = json!({"readinessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 2}});
     let names = ["by-http", "by-tcp"];
     let mut services = Vec::new();
@@ -56,46 +57,34 @@ fn idle_functions_are_frozen_and_thawed_by_requests() -> Result<()> {
     fixture.kubectl(&["delete", "pod", &pod, "--wait=true", "--timeout=120s"])?;
     ensure!(fixture.call(&format!("/function/{name}/"))?.status == 200);
     ensure!(pod_of(&fixture, names[1])?["status"]["containerStatuses"][0]["restartCount"] == 0);
-    Ok(())
+    frozen_pod_moves_from_drained_node(&fixture, idle_since)
 }
 
 /// A frozen pod is evicted and replaced. Concurrent tests keep their pods, and schedule new ones on the other node.
-#[test]
-fn a_frozen_function_moves_from_a_drained_node() -> Result<()> {
-    let options = &[("SLIMFAAS_FREEZE_QUIET_SECONDS", "1")];
-    let Some(fixture) = install("a_frozen_function_moves", options)? else { return Ok(()) };
-    deploy(&fixture, "moved", &json!({}))?;
-    wait_frozen(&fixture, "moved")?;
+fn frozen_pod_moves_from_drained_node(fixture: &Fixture, idle_since: Instant) -> Result<()> {
+    wait_frozen(fixture, "moved")?;
     // Longer than the gateway waits for the report of a new pod: its age counts, and not the last call's.
-    std::thread::sleep(Duration::from_secs(15));
-    let node = pod_of(&fixture, "moved")?["spec"]["nodeName"].as_str().context("a node")?.to_owned();
+    std::thread::sleep(Duration::from_secs(20).saturating_sub(idle_since.elapsed()));
+    let node = pod_of(fixture, "moved")?["spec"]["nodeName"].as_str().context("a node")?.to_owned();
     let selection = ["--pod-selector=app=moved", "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=120s"];
     let drained = fixture.cluster.kubectl(&[&["drain", &node][..], &selection].concat());
     let moved = drained.and_then(|_| {
         wait("it runs elsewhere", TIMEOUT, || {
             let is_ready = fixture.get("deployment", "moved")?["status"]["readyReplicas"] == 1;
-            Ok((is_ready && pod_of(&fixture, "moved")?["spec"]["nodeName"] != *node).then_some(()))
+            Ok((is_ready && pod_of(fixture, "moved")?["spec"]["nodeName"] != *node).then_some(()))
         })
     });
     fixture.cluster.kubectl(&["uncordon", &node])?;
     moved?;
-    wait_frozen(&fixture, "moved")?;
+    wait_frozen(fixture, "moved")?;
     ensure!(fixture.call("/function/moved/")?.status == 200);
     Ok(())
-}
-
-/// Returns whether the kernel reports a container in the cgroup `pod` as frozen.
-fn is_stopped(pod: &Path) -> Result<bool> {
-    let mut files = std::fs::read_dir(pod)?.flatten().map(|container| container.path().join("cgroup.events"));
-    Ok(files.any(|file| std::fs::read_to_string(file).is_ok_and(|events| events.contains("frozen 1"))))
 }
 
 /// An update that thawed or stopped functions would page all their memory in, or lose it.
 #[test]
 fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
-    let test = "updates_leave_functions_frozen";
-    let options = &[("SLIMFAAS_FREEZE_QUIET_SECONDS", "1")];
-    let (Some(cgroup), Some(fixture)) = (cluster_cgroup(test), install(test, options)?) else { return Ok(()) };
+    let Some(fixture) = install("updates_leave_functions_frozen", &[QUIET])? else { return Ok(()) };
     // A new gateway has seen no request, and treats the function as in use for this long.
     let mut objects = function("kept", &json!({}));
     let template = &mut objects["items"][0]["spec"]["template"]["metadata"];
@@ -103,7 +92,7 @@ fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
     fixture.apply(&objects.to_string())?;
     wait_frozen(&fixture, "kept")?;
     let uid = pod_of(&fixture, "kept")?["metadata"]["uid"].as_str().context("a UID")?.to_owned();
-    let cgroup = pod_cgroup(&cgroup, &uid).context("the pod has no cgroup")?;
+    let cgroup = pod_cgroup(&fixture.agents().cgroup, &uid).context("the pod has no cgroup")?;
 
     let is_over = AtomicBool::new(false);
     let part = std::thread::scope(|scope| {
@@ -126,8 +115,8 @@ fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
     // Probes thaw it for moments.
     ensure!(part > 0.8, "the new gateway thawed the function");
 
-    fixture.kubectl(&["rollout", "restart", "daemonset/slimfaas-agent"])?;
-    fixture.kubectl(&["rollout", "status", "daemonset/slimfaas-agent", "--timeout=120s"])?;
+    fixture.agents().kubectl(&["rollout", "restart", "daemonset/slimfaas-agent"])?;
+    fixture.agents().wait_ready()?;
     wait_frozen(&fixture, "kept")?;
     ensure!(pod_of(&fixture, "kept")?["metadata"]["uid"] == *uid, "the function was stopped meanwhile");
     Ok(())
@@ -136,8 +125,8 @@ fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
 /// Sends requests through the gateway and to the Service, at random times around the moment of freezing.
 #[test]
 fn calls_at_any_moment_are_answered() -> Result<()> {
-    let options = &[("SLIMFAAS_FREEZE_QUIET_SECONDS", "0.5"), ("SLIMFAAS_PAGE_OUT_SECONDS", "1")];
-    let Some(fixture) = install("calls_at_any_moment", options)? else { return Ok(()) };
+    let values = &["freezing.quietSeconds=0.5", "freezing.pageOutSeconds=1"];
+    let Some(fixture) = install("calls_at_any_moment", values)? else { return Ok(()) };
     let cycles = std::env::var(CYCLES).map_or(Ok(64), |text| text.parse::<usize>())?;
     let names: Vec<String> = (0..FUNCTIONS).map(|number| format!("f{number}")).collect();
     let manifests: String = names.iter().map(|name| format!("---\n{}\n", function(name, &json!({})))).collect();

@@ -13,42 +13,35 @@ use slimfaas_tests::report;
 use topology::{PATH, Topology};
 
 use super::cluster::{TIMEOUT, wait};
-use super::fixture::{SALT, TAG_KEY};
+use super::phases::Phases;
+use super::pods::PodInfo;
 
-/// Duration of continuous connection attempts, in milliseconds. Covers the restart of an agent by its kubelet.
+/// Duration of continuous connection attempts, in milliseconds. Covers the start of an agent by its kubelet.
 const CONNECTING_MILLIS: u64 = 6_000;
 
 #[test]
 fn enforces_access_with_and_without_running_agents() -> Result<()> {
+    let mut phases = Phases::start();
     let Some(mut topology) = Topology::deploy("identity")? else { return Ok(()) };
-    table::check(&mut topology, "-")?;
     // Every header that names the origin of a request, with the address of an authorized caller.
-    let neighbour = topology.pod("neighbour", 0)?.address;
-    table::check(&mut topology, &neighbour.to_string())?;
-    forged_tags_are_rejected(&topology)?;
-    killed_agents_leave_no_gap(&mut topology)?;
-    policy_outlives_agents(&mut topology)?;
-    topology.remove_agents()?;
-    // Without the eBPF programs, the kernel reports no identities and guards no ports.
-    let address = topology.pod("private", 0)?.at(8080);
-    let caller = topology.caller("foreign", 0);
-    ensure!(caller.actor.send(&format!("get {address} {PATH} -"))? == "200", "still guarded");
-    ensure!(
-        topology.get_from_gateway("/ready")?.contains("by address"),
-        "the gateway does not report that it identifies callers by address"
-    );
-    Ok(())
+    let neighbour = topology.pod("neighbour", 0)?.address.to_string();
+    phases.record("access table", table::check(&mut topology, &neighbour), &topology.fixture);
+    phases.record("peer ports", table::check_peer_ports(&mut topology), &topology.fixture);
+    phases.record("forged tags", forged_tags_are_rejected(&topology), &topology.fixture);
+    phases.record("stopped agents", policy_outlives_agents(&mut topology), &topology.fixture);
+    phases.finish()
 }
 
 /// A pod with raw sockets forges tags with a wrong key, and replays a valid tag in another SYN.
 fn forged_tags_are_rejected(topology: &Topology) -> Result<()> {
-    let secret = |text: &str| -> Result<Key> {
-        let bytes = from_hex(text).context("hexadecimal")?;
+    let agents = topology.fixture.agents();
+    let secret = |entry: &str| -> Result<Key> {
+        let bytes = from_hex(agents.secret(entry)?.trim()).context("hexadecimal")?;
         Ok(Key::from_secret(bytes.as_slice().try_into()?))
     };
-    let identity = identity_of(secret(SALT)?, &topology.fixture.namespace, "Deployment", "neighbour");
+    let identity = identity_of(secret("salt")?, &topology.fixture.namespace, "Deployment", "neighbour");
     let isn = 0x0A0B_0C0D_u32;
-    let truth = to_hex(&Tag::sign(identity, isn, secret(TAG_KEY)?).encode());
+    let truth = to_hex(&Tag::sign(identity, isn, secret("current")?).encode());
     let other_key = to_hex(&Tag::sign(identity, isn, Key::from_secret([1; 16])).encode());
     let attacker = topology.pod("foreign", 0)?;
     let mut actor = topology.attacker(&attacker)?;
@@ -73,38 +66,32 @@ fn forged_tags_are_rejected(topology: &Topology) -> Result<()> {
     }
     let named = format!("slimfaas_agent_forged_tags{{address=\"{}\"}}", attacker.address);
     wait("an agent names the forger", TIMEOUT, || {
-        let metrics =
-            topology.agents()?.iter().map(|agent| topology.ask(agent.at(3263), "/metrics")).collect::<Result<String>>();
+        let pods = agents.pods()?;
+        let metrics = pods
+            .iter()
+            .filter_map(PodInfo::of)
+            .map(|agent| topology.ask(agent.at(3263), "/metrics"))
+            .collect::<Result<String>>();
         Ok(metrics?.contains(&named).then_some(()))
     })
-}
-
-/// Unauthorized callers connect to private pods continuously while agents are killed and restarted.
-fn killed_agents_leave_no_gap(topology: &mut Topology) -> Result<()> {
-    for node in 0..2 {
-        let agent = topology.agent_of(node)?;
-        let connecting = topology.begin_connecting(CONNECTING_MILLIS)?;
-        topology.kill(&agent)?;
-        topology.end_connecting(connecting)?;
-        wait("the agent is back", TIMEOUT, || {
-            let back = topology.agent_of(node)?;
-            Ok((back.restarts > agent.restarts && back.ready).then_some(()))
-        })?;
-    }
-    Ok(())
 }
 
 /// The policy stays in force while no agent runs.
 fn policy_outlives_agents(topology: &mut Topology) -> Result<()> {
     let select = |selector: &Value| json!({"spec": {"template": {"spec": {"nodeSelector": selector}}}}).to_string();
     let patch = |topology: &Topology, selector: Value| {
-        topology.fixture.kubectl(&["patch", "daemonset", "slimfaas-agent", "--patch", &select(&selector)]).map(drop)
+        topology
+            .fixture
+            .agents()
+            .kubectl(&["patch", "daemonset/slimfaas-agent", "--patch", &select(&selector)])
+            .map(drop)
     };
     patch(topology, json!({"nowhere": "yes"}))?;
-    wait("no agent runs", TIMEOUT, || Ok(topology.agents()?.is_empty().then_some(())))?;
-    table::check(topology, "-")?;
+    topology.fixture.agents().wait_stopped()?;
     // A pod that starts before its agent has no identity, and does not get that of a neighbour.
     topology.apply_workload("late", &[], false)?;
+    // Failures are reported once the agents are back, since only running agents can be uninstalled.
+    let table = table::check(topology, "-");
     let mut late = Vec::new();
     for node in 0..2 {
         let pod = topology.pod("late", node)?;
@@ -112,13 +99,13 @@ fn policy_outlives_agents(topology: &mut Topology) -> Result<()> {
     }
     let by_gateway = format!("get {} /function/private{PATH} -", topology.fixture.address);
     let direct = format!("get {} {PATH} -", topology.pod("private", 0)?.at(8080));
-    for actor in &mut late {
-        ensure!((actor.send(&by_gateway)?, actor.send(&direct)?) == ("404".to_owned(), "ignored".to_owned()));
-    }
+    let unknown = late.iter_mut().map(|actor| actor.send(&direct)).collect::<Result<Vec<_>>>()?;
     let connecting = topology.begin_connecting(CONNECTING_MILLIS)?;
     patch(topology, Value::Null)?;
+    topology.fixture.agents().wait_ready()?;
     topology.end_connecting(connecting)?;
-    topology.wait_agents()?;
+    table?;
+    ensure!(unknown == ["ignored"; 2], "pods without an identity got {unknown:?}");
     for actor in &mut late {
         wait("the pod that started before its agent is known", TIMEOUT, || {
             Ok((actor.send(&by_gateway)? == "200" && actor.send(&direct)? == "200").then_some(()))

@@ -71,7 +71,8 @@ impl Load {
             // Requests that a slow response delayed are skipped, not sent in a burst.
             next = (next + period).max(Instant::now());
             let sent = Instant::now();
-            let answer = self.request(&mut kept, requests);
+            // The offset keeps the mix of fast and slow requests constant over time.
+            let answer = self.request(&mut kept, requests + u64::from(number));
             requests += 1;
             slowest = slowest.max(sent.elapsed());
             let failure = match answer {

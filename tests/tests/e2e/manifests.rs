@@ -21,7 +21,7 @@ const VALUES: &[&[&str]] = &[
     &["replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%"],
     &["service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate"],
     &["persistence.storageClass=fast,peerKey.existingSecret=mine"],
-    &["agent.enabled=true,monitoring.enabled=true"],
+    &["monitoring.enabled=true"],
     &["extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json", "namespaces={functions}"],
     &[
         "resources.limits.cpu=2,tolerations[0].operator=Exists,nodeSelector.a=b,podLabels.a=b,disruptionBudget.enabled=false",
@@ -73,7 +73,7 @@ impl Namespaces {
 
     fn rename(&self, namespace: &mut Value) {
         match namespace.as_str() {
-            Some("default") => *namespace = json!(self.own),
+            Some("default" | "slimfaas-system") => *namespace = json!(self.own),
             Some("functions") => *namespace = json!(self.functions),
             _ => {}
         }
@@ -87,7 +87,9 @@ impl Namespaces {
         let list = self.moved(objects);
         fs::write(&file, list.to_string())?;
         let file = file.to_str().context("the path is not UTF-8")?;
-        let taken = self.cluster.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename", file]);
+        // A concurrent test may have installed the agents' cluster-wide objects.
+        let arguments = ["apply", "--server-side", "--force-conflicts", "--dry-run=server", "--filename", file];
+        let taken = self.cluster.kubectl(&arguments);
         let taken = taken.with_context(|| name.to_owned())?;
         let count = taken.lines().filter(|line| line.ends_with("serverside-applied (server dry run)")).count();
         ensure!(count == list["items"].as_array().map_or(0, Vec::len), "{name}: {taken}");
@@ -112,7 +114,7 @@ fn the_api_server_accepts_every_kustomization() -> Result<()> {
         let listed = fs::read_dir(deploy().join(overlays))?;
         dirs.extend(listed.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?);
     }
-    dirs.extend([deploy().join("kustomize/base"), deploy().join("examples/base")]);
+    dirs.extend(["kustomize/base", "kustomize/agent/base", "examples/base"].map(|dir| deploy().join(dir)));
     assert!(dirs.len() >= 12, "{dirs:?}");
     for dir in dirs {
         namespaces.dry_run(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
@@ -162,7 +164,7 @@ fn a_release_starts_and_its_upgrades_keep_the_peer_key() -> Result<()> {
         secret["data"]["key"].as_str().map(str::to_owned).context("the Secret has no key")
     };
     // The ids are like those that OpenShift assigns.
-    let values = "image.tag=dev,image.pullPolicy=Never,podSecurityContext.runAsUser=1000810000,\
+    let values = "image.tag=dev,image.pullPolicy=Never,ignoreAgent=true,podSecurityContext.runAsUser=1000810000,\
         podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=1000810000";
     renderer.install(own, &[values])?;
     let first = wait("the gateway creates the key", TIMEOUT, || key().map(Some))?;

@@ -63,7 +63,7 @@ impl HelmRelease {
     /// Runs `helm upgrade --install`, and waits for nothing.
     pub(super) fn upgrade(&self, values: &[&str]) -> Result<()> {
         let own = format!(
-            "image.tag=dev,image.pullPolicy=Never,replicas={},\
+            "image.tag=dev,image.pullPolicy=Never,ignoreAgent=true,replicas={},\
              extraEnv[0].name=SlimFaas__BaseFunctionUrl,extraEnv[0].value=http://{}",
             self.replicas, self.function.address
         );

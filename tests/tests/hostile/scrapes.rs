@@ -3,9 +3,9 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_tests::gateway::{Fixed, Gateway};
+use slimfaas_tests::gateway::Fixed;
 use slimfaas_tests::http1::{self as client, eventually};
 use slimfaas_tests::process::Scratch;
 
@@ -15,18 +15,6 @@ const FUNCTIONS: usize = 100;
 const SCRAPERS: usize = 4;
 
 const READY: Duration = Duration::from_secs(30);
-
-/// Returns the CPU time of the gateway's first traffic thread.
-fn traffic_cpu_time(gateway: &Gateway) -> Result<Duration> {
-    for thread in std::fs::read_dir(format!("/proc/{}/task", gateway.pid()))? {
-        let thread = thread?.path();
-        if std::fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.trim() == "traffic-0") {
-            let times = std::fs::read_to_string(thread.join("schedstat"))?;
-            return Ok(Duration::from_nanos(times.split(' ').next().context("empty schedstat")?.parse()?));
-        }
-    }
-    bail!("the gateway has no thread named traffic-0")
-}
 
 #[test]
 fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
@@ -45,7 +33,7 @@ fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
         let answer = client::get(address, &target)?;
         ensure!(answer.status == 202, "{target} is not stored: {}{}", answer.head, gateway.log());
     }
-    let (traffic_before, total_before) = (traffic_cpu_time(&gateway)?, gateway.cpu_time()?);
+    let (traffic_before, total_before) = (gateway.thread_cpu_time("traffic-0")?, gateway.cpu_time()?);
     std::thread::scope(|scope| {
         for _ in 0..SCRAPERS {
             scope.spawn(|| {
@@ -58,7 +46,7 @@ fn metrics_in_a_loop_do_not_hold_up_other_requests() -> Result<()> {
         }
     });
     // A traffic thread that rendered the metrics would account for nearly all of the CPU time.
-    let traffic = traffic_cpu_time(&gateway)? - traffic_before;
+    let traffic = gateway.thread_cpu_time("traffic-0")? - traffic_before;
     let total = gateway.cpu_time()?.saturating_sub(total_before);
     ensure!(traffic < total / 2, "the traffic thread used {traffic:?} of {total:?} of CPU time");
     Ok(())

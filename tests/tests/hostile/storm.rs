@@ -28,7 +28,7 @@ const SECONDS_DEFAULT: u64 = 8;
 /// Minimum number of calls of the other client, however slow the machine is.
 const ROUNDS_MIN: usize = 200;
 
-/// Connection limit that the gateway would derive from the 256 MiB container of the manifests.
+/// Connection limit, nearly twice that of a container with 256 MiB.
 const CONNECTIONS: u32 = 2048;
 const FILES: u32 = 8192;
 /// Streams per HTTP/2 connection, below the gateway's limit of 256.
@@ -65,7 +65,7 @@ impl Attack {
     async fn run(self, gateway: SocketAddr, served: &Notify) -> Result<()> {
         match self {
             Self::Silent(text, further) => {
-                let mut stream = connect(gateway).await?;
+                let mut stream = connect(ATTACKER, gateway).await?;
                 stream.write_all(text.as_bytes()).await?;
                 stream.write_all(&vec![b'a'; further]).await?;
                 // Nothing is read, so that responses stay buffered.
@@ -73,7 +73,7 @@ impl Attack {
                 served.notified().await;
             }
             Self::Drip(head) => {
-                let mut stream = connect(gateway).await?;
+                let mut stream = connect(ATTACKER, gateway).await?;
                 stream.write_all(head.as_bytes()).await?;
                 loop {
                     stream.write_all(&[b'a'; 150]).await?;
@@ -105,15 +105,16 @@ impl Attack {
 /// Minimum duration of an attack that the gateway does not end.
 const HOLD: Duration = Duration::from_secs(5);
 
-async fn connect(gateway: SocketAddr) -> Result<TcpStream> {
+/// Connects with a small receive buffer.
+pub(super) async fn connect(source: Ipv4Addr, gateway: SocketAddr) -> Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(4096)?;
-    socket.bind(SocketAddr::from((ATTACKER, 0)))?;
+    socket.bind(SocketAddr::from((source, 0)))?;
     Ok(socket.connect(gateway).await?)
 }
 
 /// Repeats every attack on `connections` connections until the returned runtime is dropped.
-fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notify>) -> Result<tokio::runtime::Runtime> {
+pub(super) fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notify>) -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     for (attack, _) in ATTACKS.iter().flat_map(|attack| (0..connections).map(move |number| (*attack, number))) {
         let served = Arc::clone(served);
@@ -129,7 +130,7 @@ fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notify>) -> Resu
 }
 
 /// Starts a function with a task per connection instead of a thread: `/held` is never answered, `/big` is large.
-fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
+pub(super) fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
     let address = listener.local_addr()?;
@@ -139,6 +140,13 @@ fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
         }
     });
     Ok((runtime, address))
+}
+
+/// Returns a gateway with the functions that the attacks call, served by [`function`] at `address`.
+pub(super) fn targets<'a>(address: SocketAddr) -> Fixed<'a> {
+    let url = format!("http://{address}");
+    let limited = json!({ "SlimFaas/NumberParallelRequest": "4", "SlimFaas/LimitSynchronousCalls": "true" });
+    Fixed::new().function("f", &url, &json!({ "SlimFaas/SubscribeEvents": "e" })).function("few", &url, &limited)
 }
 
 async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
@@ -198,14 +206,7 @@ fn timed(gateway: &Gateway, kept: &mut Option<Connection>, request: &str, status
 fn storm(connections: usize, lasts: Duration) -> Result<StormResults> {
     let (function, address) = function()?;
     let scratch = Scratch::new("storm")?;
-    let url = format!("http://{address}");
-    let gateway = Fixed::new()
-        .function("f", &url, &json!({ "SlimFaas/SubscribeEvents": "e" }))
-        .function(
-            "few",
-            &url,
-            &json!({ "SlimFaas/NumberParallelRequest": "4", "SlimFaas/LimitSynchronousCalls": "true" }),
-        )
+    let gateway = targets(address)
         .set("SlimFaas__Store__Directory", scratch.path().display())
         .set("SlimFaas__Limits__Connections", CONNECTIONS)
         .set("SlimFaas__Limits__ConnectTimeoutSeconds", 60)

@@ -18,6 +18,7 @@ pub(crate) struct Actor {
 pub(crate) struct Caller {
     pub(crate) identity: u32,
     pub(crate) verdict: u32,
+    /// First word of the namespace's digest.
     pub(crate) namespace: u32,
     pub(crate) flags: u32,
     pub(crate) address: String,

@@ -12,7 +12,7 @@ use slimfaas_agent::desired::MapContents;
 use slimfaas_agent::kernel::{Kernel, LoadOptions};
 use slimfaas_agent::pins::Pins;
 use slimfaas_ebpf::contract::{
-    GuardEntry, GuardFlags, GuardKey, Identity, IdentityEntry, IdentityFlags, Key, NamespaceId, TagKeys,
+    GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NameDigest, TagKeys,
 };
 use slimfaas_tests::require::skip_or_fail;
 
@@ -26,8 +26,8 @@ const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
 
 pub(crate) const KEY: Key = Key::from_secret([7; 16]);
 pub(crate) const OTHER_KEY: Key = Key::from_secret([8; 16]);
-pub(crate) const SHOP: NamespaceId = NamespaceId(70);
-pub(crate) const BANK: NamespaceId = NamespaceId(71);
+pub(crate) const SHOP: NameDigest = NameDigest { a: 70, ..NameDigest::NONE };
+pub(crate) const BANK: NameDigest = NameDigest { a: 71, ..NameDigest::NONE };
 
 /// Returns a key set without a previous or next key.
 pub(crate) fn only(current: Key) -> TagKeys {
@@ -44,8 +44,6 @@ pub(crate) struct Fixture {
 pub(crate) struct Node {
     pub(crate) kernel: Kernel,
     pub(crate) state: MapContents,
-    /// Pods that have a guarded port.
-    pub(crate) guarded: BTreeMap<u64, PathBuf>,
     root: PathBuf,
 }
 
@@ -99,7 +97,7 @@ impl Fixture {
     /// Creates a node whose programs are attached and sign tags with [`KEY`].
     pub(crate) fn node(&self, name: &str) -> Result<Node> {
         let mut node = self.bare_node(name, None)?;
-        node.kernel.attach(&node.root, &node.guarded)?;
+        node.attach()?;
         node.change(|state| state.keys = only(KEY))?;
         Ok(node)
     }
@@ -111,7 +109,7 @@ impl Fixture {
             fs::create_dir_all(root.join(dir))?;
         }
         let kernel = Kernel::load(LoadOptions { object: &self.object, pins, freezing: false })?;
-        let mut node = Node { kernel, state: MapContents::default(), guarded: BTreeMap::new(), root: root.clone() };
+        let mut node = Node { kernel, state: MapContents::default(), root: root.clone() };
         node.state = node.kernel.read()?;
         node.change(|state| {
             state.cgroups.insert(id(&root), Identity::NODE);
@@ -148,6 +146,17 @@ impl Node {
         &self.root
     }
 
+    /// Returns the parent of all pods, by its inode number.
+    pub(crate) fn parents(&self) -> BTreeMap<u64, PathBuf> {
+        let parent = self.root.join("pods");
+        [(id(&parent), parent)].into()
+    }
+
+    pub(crate) fn attach(&mut self) -> Result<()> {
+        let parents = self.parents();
+        Ok(self.kernel.attach(&self.root, &parents)?)
+    }
+
     /// Returns the cgroup for processes outside of pods.
     pub(crate) fn system(&self) -> PathBuf {
         self.root.join("system")
@@ -171,26 +180,34 @@ impl Node {
         Ok(TestPod { id: id(&pod), cgroup })
     }
 
-    /// Creates the cgroup of a pod with `identity`.
+    /// Creates the cgroup of an open pod with `identity`.
     pub(crate) fn pod(&mut self, name: &str, identity: Identity) -> Result<TestPod> {
         let pod = self.unknown_pod(name)?;
         self.change(|state| _ = state.cgroups.insert(pod.id, identity))?;
+        self.guard(&pod, GuardFlags::OPEN)?;
         Ok(pod)
     }
 
-    pub(crate) fn know(&mut self, identity: Identity, namespace: NamespaceId, flags: IdentityFlags) -> Result<()> {
-        self.change(|state| _ = state.known.insert(identity, IdentityEntry { namespace, flags }))
+    pub(crate) fn know(&mut self, identity: Identity, namespace: NameDigest, flags: IdentityFlags) -> Result<()> {
+        let (name, installation) = (name_of(identity), installation_of(identity));
+        let entry = IdentityEntry { namespace, name, installation, flags, ..IdentityEntry::default() };
+        self.change(|state| _ = state.known.insert(identity, entry))
     }
 
-    /// Guards a pod's port for a function of this namespace.
-    pub(crate) fn guard(&mut self, pod: &TestPod, port: u16, namespace: NamespaceId, flags: GuardFlags) -> Result<()> {
-        let key = GuardKey { cgroup: pod.id, port, reserved_a: 0, reserved_b: 0 };
-        let guard = GuardEntry { function: FUNCTION, namespace, flags };
-        self.change(|state| _ = state.guards.insert(key, guard))?;
-        let dir = pod.cgroup.parent().context("a pod's cgroup")?;
-        self.guarded.insert(pod.id, dir.to_owned());
-        Ok(self.kernel.guard(&self.guarded)?)
+    /// Classifies a pod as one of [`FUNCTION`] in [`SHOP`].
+    pub(crate) fn guard(&mut self, pod: &TestPod, flags: GuardFlags) -> Result<()> {
+        self.change(|state| _ = state.guards.insert(pod.id, GuardEntry { function: FUNCTION, namespace: SHOP, flags }))
     }
+}
+
+/// Returns the name that [`Node::know`] gives a workload.
+pub(crate) fn name_of(identity: Identity) -> NameDigest {
+    NameDigest { b: identity.0, ..NameDigest::NONE }
+}
+
+/// Returns the installation that [`Node::know`] gives a workload.
+pub(crate) fn installation_of(identity: Identity) -> NameDigest {
+    NameDigest { c: identity.0, ..NameDigest::NONE }
 }
 
 /// The workload of guarded functions.

@@ -108,7 +108,7 @@ fn the_guard_drops_forgeries() {
         let mut setup = setup(fixture)?;
         let pod = setup.node.unknown_pod("server")?;
         assert_eq!(pod.id, setup.pod.id);
-        setup.node.guard(&pod, setup.port, SHOP, GuardFlags(0))?;
+        setup.node.guard(&pod, GuardFlags(0))?;
         let good = Tag::sign(WEB, ISN, KEY).encode();
         let strange = Tag::sign(WEB, ISN, OTHER_KEY).encode();
         let short = [&[254, 12], &good[2..12]].concat();

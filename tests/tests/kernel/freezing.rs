@@ -1,27 +1,31 @@
 //! The agent freezes pods that are not in use. Whatever happens, nothing stays frozen that is needed.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use slimfaas_model::agent::NodeReport;
 use slimfaas_model::freeze::FreezeState;
+use slimfaas_runtime::net::connections;
 use slimfaas_tests::api_server::pod;
+use slimfaas_tests::backend::{Backend, keep};
 use slimfaas_tests::process::Server;
 use slimfaas_tests::report;
 use slimfaas_tests::tools::{agent_binary, gateway_binary};
 
 use super::actor::Actor;
-use super::agent::{AgentSetup, container, policy};
+use super::agent::{AgentSetup, container};
 use super::fixture::{Fixture, with_fixture};
+use super::gateway::FakeGateway;
 use super::network::Network;
 
 const ORDERS: &str = "11111111-aaaa-4444-8888-000000000001";
 const WEB: &str = "11111111-aaaa-4444-8888-000000000002";
 const THIEF: &str = "11111111-aaaa-4444-8888-000000000003";
+const PROMETHEUS: &str = "11111111-aaaa-4444-8888-000000000004";
 const PORT: u16 = 8080;
 const ADDRESS: &str = "127.0.0.1:8080";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,6 +37,7 @@ const CYCLES: &str = "SLIMFAAS_FREEZE_CYCLES";
 /// A node with a function that may be frozen, and a caller.
 struct FreezingSetup {
     setup: AgentSetup,
+    gateway: FakeGateway,
     network: Network,
     web: Actor,
     /// The function's process; declared last, so that it is killed when nothing can freeze it any more.
@@ -73,7 +78,11 @@ impl FreezingSetup {
         function.arg(&cgroup).arg(gateway_binary()?).arg(PORT.to_string());
         let function = Process::start(&mut function)?;
         let mut orders = pod(ORDERS, "shop", "ReplicaSet", "orders-5d4f8");
-        orders["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/FreezeSeconds": "3600"});
+        orders["metadata"]["annotations"] = json!({
+            "SlimFaas/Function": "true", "SlimFaas/FreezeSeconds": "3600", "SlimFaas/DefaultVisibility": "Private",
+            "prometheus.io/port": PORT.to_string(),
+        });
+        orders["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": PORT}]);
         orders["status"] = json!({
             "phase": "Running", "podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}],
             "containerStatuses": [{
@@ -83,10 +92,11 @@ impl FreezingSetup {
         });
         setup.api.add_object("pods", orders);
         setup.api.add(WEB, "shop", "ReplicaSet", "web-77c9d");
-        *setup.policy.lock().expect("lock is not poisoned") = policy(PORT);
-        setup.freezing.is_allowed.store(true, Ordering::SeqCst);
+        let gateway = FakeGateway::start()?;
+        gateway.allow(true);
+        setup.add_gateway(gateway.address);
         let web = Actor::start(&network.name, &container(&setup.node, WEB)?)?;
-        let mut freezing = Self { setup, network, web, function };
+        let mut freezing = Self { setup, gateway, network, web, function };
         freezing.wait("the function answers", |freezing| Ok(freezing.web.send(&get())? == "200"))?;
         Ok(freezing)
     }
@@ -96,7 +106,7 @@ impl FreezingSetup {
         let dir = dir.to_str().context("the path is not UTF-8")?;
         let quiet = QUIET.as_secs_f64().to_string();
         let options = ["--watchdog", dir, "--freeze-quiet-seconds", &quiet, "--page-out-seconds", "1"];
-        self.setup.start_agent_with("SLIMFAAS_PROGRAMS", &options)
+        self.setup.start_agent_with(&options)
     }
 
     fn start_watchdog(&self) -> Result<Process> {
@@ -119,8 +129,7 @@ impl FreezingSetup {
     fn wait(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         while !condition(self)? {
-            let reports = self.setup.freezing.reports.lock().expect("lock is not poisoned").clone();
-            ensure!(Instant::now() < deadline, "timed out waiting until {what}; last reported: {reports:?}");
+            ensure!(Instant::now() < deadline, "timed out waiting until {what}; last reported: {:?}", self.reported());
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(())
@@ -138,8 +147,7 @@ impl FreezingSetup {
     }
 
     fn reported(&self) -> Option<FreezeState> {
-        let reports = self.setup.freezing.reports.lock().expect("lock is not poisoned");
-        reports.first().map(|report| report.state.clone())
+        Some(self.gateway.reports().pop()?.freezable.pop()?.state)
     }
 }
 
@@ -179,6 +187,13 @@ fn only_authorized_callers_thaw_a_pod() {
         freezing.setup.api.add(THIEF, "bank", "ReplicaSet", "thief-1a2b3");
         let mut thief = Actor::start(&freezing.network.name, &container(&freezing.setup.node, THIEF)?)?;
         freezing.wait("the function is guarded", |_| Ok(thief.send(&format!("connect {ADDRESS}"))? == "ignored"))?;
+        freezing.wait("the guard and the denial are reported", |freezing| {
+            thief.send(&format!("connect {ADDRESS}"))?;
+            Ok(freezing.gateway.reports().iter().any(|report| {
+                report.guards.iter().any(|guard| guard.function == "orders" && guard.problem.is_none())
+                    && report.denials.iter().any(|denial| denial.function == "orders" && denial.caller == "bank/thief")
+            }))
+        })?;
         // Connections from before that.
         thief.send("close")?;
         freezing.wait_frozen()?;
@@ -197,7 +212,7 @@ fn only_authorized_callers_thaw_a_pod() {
             ensure!(node.send(&get())? == "200");
             freezing.wait_frozen()?;
         }
-        ensure!(matches!(freezing.reported(), Some(FreezeState::Frozen | FreezeState::PagedOut)));
+        freezing.wait("it is reported", |freezing| Ok(freezing.reported().is_some_and(|state| state.is_frozen())))?;
         // A signal thaws the pod too; the process could not handle it otherwise.
         let process = rustix::process::Pid::from_child(&freezing.function.0);
         rustix::process::kill_process(process, rustix::process::Signal::TERM)?;
@@ -221,7 +236,7 @@ fn a_client_that_keeps_a_connection_keeps_the_pod_awake() {
         freezing.web.send("close")?;
         freezing.wait_frozen()?;
         // The function is needed for another reason than a call.
-        freezing.setup.freezing.is_allowed.store(false, Ordering::SeqCst);
+        freezing.gateway.allow(false);
         freezing.wait("the pod is thawed", |freezing| Ok(!freezing.is_frozen()))
     });
 }
@@ -283,6 +298,53 @@ fn nothing_stays_frozen_without_an_agent() {
         freezing.wait_frozen()?;
         agent.terminate(TIMEOUT)?;
         ensure!(!freezing.is_frozen(), "a graceful shutdown of the agent must thaw the pod");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_collector_that_keeps_its_connection_does_not_prevent_freezing() {
+    with_fixture("a_collector_that_keeps", |fixture| {
+        let mut freezing = FreezingSetup::new(fixture)?;
+        freezing.setup.api.add(PROMETHEUS, "monitoring", "StatefulSet", "prometheus");
+        let mut collector = Actor::start(&freezing.network.name, &container(&freezing.setup.node, PROMETHEUS)?)?;
+        let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
+        freezing.wait_frozen()?;
+        freezing.wait("it connects", |_| Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected"))?;
+        // The response shows that the pod was thawed.
+        ensure!(collector.send(&get())? == "200");
+        freezing.wait_frozen()?;
+        let open = connections::to_servers_of(Path::new("/proc"), freezing.function.0.id())?;
+        ensure!(!open.is_empty(), "the pod was frozen only after it closed the collector's connection");
+        Ok(())
+    });
+}
+
+#[test]
+fn gateways_of_another_tenant_neither_see_nor_control_a_pod() {
+    with_fixture("gateways_of_another_tenant", |fixture| {
+        let mut freezing = FreezingSetup::new(fixture)?;
+        let hostile = FakeGateway::start()?;
+        let silent = Backend::start(|_| keep(""))?;
+        let flooding = Backend::start(|_| keep(&"HTTP/1.1 100 Continue\r\n\r\n".repeat(10_000)))?;
+        freezing.setup.api.install("bank", &["bank"]);
+        for port in [hostile.address.port(), silent.address.port(), flooding.address.port()] {
+            let mut gateway = pod(&format!("gateway-{port}"), "bank", "StatefulSet", "slimfaas");
+            let container = json!({"name": "c", "ports": [{"name": "http", "containerPort": port}]});
+            gateway["spec"] = json!({"nodeName": "n2", "serviceAccountName": "slimfaas", "containers": [container]});
+            gateway["status"]["podIP"] = json!("127.0.0.1");
+            freezing.setup.api.add_object("pods", gateway);
+        }
+        let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
+        silent.wait_for_requests(1)?;
+        flooding.wait_for_requests(1)?;
+        freezing.wait_frozen()?;
+        let before = hostile.reports().len();
+        freezing.wait("the other tenant objects", |_| Ok(hostile.reports().len() > before))?;
+        freezing.call()?;
+        freezing.wait_frozen()?;
+        let empty = NodeReport { node: "n1".to_owned(), ..NodeReport::default() };
+        ensure!(hostile.reports().iter().all(|report| *report == empty), "{:?}", hostile.reports());
         Ok(())
     });
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use slimfaas_agent::kernel::attached_programs;
 use slimfaas_agent::pins::Pins;
-use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags, Verdict};
+use slimfaas_ebpf::contract::{GuardFlags, Identity, IdentityFlags, MAPS_VERSION, Verdict};
 use slimfaas_tests::process::Scratch;
 
 use super::actor::Actor;
@@ -51,17 +51,17 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         let network = fixture.network("n")?;
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let root = node.root().to_owned();
-        node.kernel.attach(&root, &node.guarded)?;
+        node.attach()?;
         node.change(|state| state.keys = only(KEY))?;
         node.know(WEB, SHOP, IdentityFlags(0))?;
         let pod = node.pod("server", SERVER)?;
         let mut server = pod.actor(&network)?;
         let port: u16 = server.send("listen 127.0.0.1:0")?.parse()?;
-        node.guard(&pod, port, SHOP, GuardFlags(0))?;
+        node.guard(&pod, GuardFlags(0))?;
         let mut web = node.pod("web", WEB)?.actor(&network)?;
         let mut unknown = node.unknown_pod("unknown")?.actor(&network)?;
         let address = format!("connect 127.0.0.1:{port}");
-        let (state, guarded) = (node.state.clone(), node.guarded.clone());
+        let (state, parents) = (node.state.clone(), node.parents());
         let mut check = |step: &str, server: &mut Actor| -> Result<()> {
             assert_eq!(web.send(&address)?, "connected", "{step}");
             let caller = server.accept()?;
@@ -70,25 +70,34 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
             Ok(())
         };
         check("the agent runs", &mut server)?;
-        let function = pod.cgroup.parent().context("a pod's cgroup")?;
-        assert_eq!((attached(&root)?, attached(function)?), (4, 1));
+        let pods = root.join("pods");
+        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));
         // However the process ended, its file descriptors are closed.
         drop(node);
         check("the agent is gone", &mut server)?;
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         assert_eq!(node.state, state, "the maps are taken over");
         check("the next agent has loaded", &mut server)?;
-        node.kernel.guard(&guarded)?;
-        assert_eq!(attached(function)?, 2, "one guard follows the other without a gap");
-        node.kernel.attach(&root, &guarded)?;
-        assert_eq!((attached(&root)?, attached(function)?), (4, 1), "the earlier programs are gone");
+        node.kernel.guard(&parents)?;
+        assert_eq!(attached(&pods)?, 2, "one guard follows the other without a gap");
+        node.kernel.attach(&root, &parents)?;
+        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1), "the earlier programs are gone");
         check("the next agent has attached", &mut server)?;
         let before = server.ask()?;
         assert_eq!(before.verdict, Verdict::Known.as_u32());
         drop(node);
-        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 4 + 1 + 8);
+        // To the next agent, these maps now look like those of another version.
+        std::fs::rename(bpffs.pins().join(format!("maps-{MAPS_VERSION}")), bpffs.pins().join("maps-0"))?;
+        let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
+        assert!(node.state.guards.is_empty());
+        check("an agent with another layout has loaded", &mut server)?;
+        node.change(|empty| *empty = state)?;
+        node.attach()?;
+        check("an agent with another layout has attached", &mut server)?;
+        drop(node);
+        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 4 + 1 + 12);
         assert!(!bpffs.pins().try_exists()?);
-        assert_eq!((attached(&root)?, attached(function)?), (0, 0));
+        assert_eq!((attached(&root)?, attached(&pods)?), (0, 0));
         // No program is attached, so callers are not identified and ports not guarded.
         assert_eq!(unknown.send(&address)?, "connected");
         assert_eq!(server.send("accept")?, "unanswered 127.0.0.1");
@@ -100,22 +109,20 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
 #[test]
 fn unpinned_programs_detach_when_the_agent_exits() {
     with_fixture("unpinned_programs_detach_when_the_agent_exits", |fixture| {
-        let mut node = fixture.node("node")?;
+        let node = fixture.node("node")?;
         let root = node.root().to_owned();
-        let pod = node.pod("server", SERVER)?;
-        let function = pod.cgroup.parent().context("a pod's cgroup")?;
-        node.guard(&pod, 5000, SHOP, GuardFlags(0))?;
-        assert_eq!((attached(&root)?, attached(function)?), (4, 1));
+        let pods = root.join("pods");
+        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));
         drop(node);
-        assert_eq!((attached(&root)?, attached(function)?), (0, 0));
+        assert_eq!((attached(&root)?, attached(&pods)?), (0, 0));
         Ok(())
     });
 }
 
-/// The guard is attached to a pod only while it has a guarded port. A deleted pod is not an error.
+/// The guard is attached to exactly the given cgroups. A deleted one is not an error.
 #[test]
-fn attaches_and_detaches_the_guard_per_pod() {
-    with_fixture("attaches_and_detaches_the_guard_per_pod", |fixture| {
+fn attaches_and_detaches_the_guard_per_cgroup() {
+    with_fixture("attaches_and_detaches_the_guard_per_cgroup", |fixture| {
         let bpffs = Bpffs::mount()?;
         for pins in [None, Some(Pins::new(&bpffs.pins()))] {
             let name = if pins.is_some() { "pinned" } else { "held" };
@@ -149,22 +156,20 @@ fn a_failed_start_keeps_attached_programs() {
         let bpffs = Bpffs::mount()?;
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let root = node.root().to_owned();
-        let pod = node.pod("server", SERVER)?;
-        let function = pod.cgroup.parent().context("a pod's cgroup")?;
-        node.guard(&pod, 5000, SHOP, GuardFlags(0))?;
-        node.kernel.attach(&root, &node.guarded)?;
-        let guarded = node.guarded.clone();
+        let pods = root.join("pods");
+        node.attach()?;
+        let parents = node.parents();
         drop(node);
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
-        let mut with_other = guarded.clone();
+        let mut with_other = parents.clone();
         with_other.insert(u64::MAX, std::env::temp_dir());
         let refused = node.kernel.attach(&root, &with_other).map_err(|error| error.to_string());
         assert!(refused.is_err_and(|error| error.starts_with("cannot attach the program guard_ingress")));
-        assert_eq!((attached(&root)?, attached(function)?), (4, 1));
-        node.kernel.attach(&root, &guarded)?;
-        assert_eq!((attached(&root)?, attached(function)?), (4, 1));
+        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));
+        node.kernel.attach(&root, &parents)?;
+        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));
         drop(node);
-        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 4 + 1 + 8);
+        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 4 + 1 + 12);
         Ok(())
     });
 }

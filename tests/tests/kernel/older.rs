@@ -10,7 +10,7 @@ use slimfaas_tests::require::skip_or_fail;
 use slimfaas_tests::tools::agent_binary;
 
 /// Half of the instructions that a verifier processes before it rejects a program. Linux 6.12 and 6.18 process
-/// 190,000 for `guard_ingress` and 333,000 for `count_arrivals`.
+/// up to 120,000 for `guard_ingress` and 360,000 for `count_arrivals`.
 const PROCESSED_MAX: u32 = 500_000;
 
 #[test]

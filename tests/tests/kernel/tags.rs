@@ -43,7 +43,9 @@ fn identifies_callers_by_cgroup() {
                 let mut known = node.pod("web", WEB)?.actor(&network)?;
                 let caller = call(&mut known, &mut server, &address);
                 check(&caller, WEB, Verdict::Known);
-                assert_eq!((caller.namespace, caller.flags), (SHOP.0, IdentityFlags::UNTRUSTED.0));
+                assert_eq!((caller.namespace, caller.flags), (SHOP.a, IdentityFlags::UNTRUSTED.0));
+                assert_eq!(known.send(&format!("connect-anonymously {address}"))?, "connected");
+                check(&server.accept()?, Identity::NONE, Verdict::Untagged);
                 let mut foreign = node.pod("foreign", Identity(999))?.actor(&network)?;
                 check(&call(&mut foreign, &mut server, &address), Identity(999), Verdict::Foreign);
                 let mut unknown = node.unknown_pod("unknown")?.actor(&network)?;
@@ -203,9 +205,7 @@ fn a_change_of_policy_reaches_open_connections() {
         there.know(WEB, BANK, IdentityFlags::UNTRUSTED)?;
         let caller = server.ask()?;
         check(&caller, WEB, Verdict::Known);
-        assert_eq!((caller.namespace, caller.flags), (BANK.0, IdentityFlags::UNTRUSTED.0));
-        there.know(WEB, BANK, IdentityFlags::CONTESTED)?;
-        check(&server.ask()?, WEB, Verdict::Foreign);
+        assert_eq!((caller.namespace, caller.flags), (BANK.a, IdentityFlags::UNTRUSTED.0));
         there.change(|state| _ = state.known.remove(&WEB))?;
         check(&server.ask()?, WEB, Verdict::Foreign);
         Ok(())

@@ -112,13 +112,29 @@ fn links_and_foreign_pages_get_nothing() -> Result<()> {
 #[test]
 fn called_functions_get_neither_token_nor_cookies() -> Result<()> {
     let fixture = Fixture::start(&[])?;
-    let headers = format!("Cookie: proxy=secret\r\nSlimFaas-Authorization: Basic own\r\n{ADMIN}{DASHBOARD}");
+    let headers = format!("Cookie: proxy=secret\r\nSlimFaas-Header-Authorization: Basic own\r\n{ADMIN}{DASHBOARD}");
     let answer = fixture.on_dashboard("GET", "/function/closed/x", &headers)?;
     assert_eq!((answer.status, answer.header("set-cookie")), (200, None));
     assert!(answer.header("content-security-policy").is_some_and(|policy| policy.contains("default-src 'none'")));
     let requests = fixture.backend.requests();
     assert_eq!(requests[0].header("authorization"), Some("Basic own"));
     assert_eq!((requests[0].header("cookie"), requests[0].header("slimfaas-dashboard")), (None, None));
+    Ok(())
+}
+
+#[test]
+fn confined_requests_reach_only_their_function() -> Result<()> {
+    let fixture = Fixture::start(&[])?;
+    let headers = format!("{ADMIN}SlimFaas-Dashboard: function=open\r\n");
+    for (target, status) in [
+        ("/function/open/x", 200),
+        ("/function/closed/x", 404),
+        ("/function/open/..%2fclosed/x", 404),
+        ("/async-function/closed/x", 404),
+        ("/async-functions/open/pause", 404),
+    ] {
+        assert_eq!(fixture.on_dashboard("POST", target, &headers)?.status, status, "{target}");
+    }
     Ok(())
 }
 

@@ -148,7 +148,9 @@ fn functions_without_a_usable_document_are_named_with_the_reason() -> Result<()>
 fn documents_are_kept_up_to_their_limit() -> Result<()> {
     const FUNCTIONS: usize = 36;
     let dir = Scratch::new("openapi")?;
-    let mut document = r#"{"openapi":"3.0.3","paths":{"/x":{"get":{"summary":""#.to_owned();
+    // Already in the normal form, in which documents are stored.
+    let mut document = r#"{"openapi":"3.0.3","info":{"title":""},"components":{},"paths":{"/x":{"get":{"#.to_owned();
+    document.push_str(r#""responses":{"200":{"description":""}},"summary":""#);
     document.push_str(&"x".repeat(2_000_000 - document.len() - 5));
     document.push_str("\"}}}}");
     let backend = Backend::start(move |_| ok(&document))?;

@@ -35,11 +35,13 @@ fn absent_and_private_look_the_same() -> Result<()> {
     Ok(())
 }
 
-/// Every one of these is `/admin` to some server.
+/// Every one of these starts with `/admin` for some server.
 const DISGUISES: &[&str] = &[
     "/admin",
     "/admin/",
     "/admin/x",
+    "/admin.json",
+    "/admin2/x",
     "/admin?x=/public",
     "//admin",
     "///admin//",

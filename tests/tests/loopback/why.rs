@@ -107,3 +107,37 @@ fn broken_function_says_what_to_check() -> Result<()> {
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     Ok(())
 }
+
+#[test]
+fn names_denied_callers_and_ignores_forged_agent_reports() -> Result<()> {
+    let functions = r#"  secret:
+    command: ["false"]
+    annotations:
+      SlimFaas/Function: "true"
+      SlimFaas/DefaultVisibility: Private
+      SlimFaas/SubscribeEvents: "Private:e"
+  shady:
+    command: ["${SLIMFAAS_EXE}", example-function]
+    annotations: { SlimFaas/Function: "true", SlimFaas/DefaultTrust: Untrusted }
+"#;
+    let dir = Scratch::new("why-denied")?;
+    let gateway = gateway(&dir, functions)?;
+    let body = r#"{"denials":[{"namespace":"default","function":"secret","caller":"a/b","reason":"","count":1}]}"#;
+    for path in ["/function/secret", "/async-function/secret", "/publish-event/e/x", "/agent/report"] {
+        let request = format!("POST {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        assert_eq!(client::request(gateway.address, &request)?.status, 404, "{path}");
+    }
+    let call = format!("/function/shady/call?url=http://{}/function/secret", gateway.address);
+    gateway.get(&call)?;
+    let history = history(&gateway, "secret")?;
+    let denied = history["Denied"].as_array().context("no denied callers")?;
+    let denied: Vec<_> = denied.iter().map(|one| (one["Caller"].as_str(), one["Count"].as_u64())).collect();
+    assert_eq!(denied, [(Some("default/shady"), Some(1)), (Some("127.0.0.1"), Some(3))], "{history}");
+
+    let mut why = Command::new(tools::gateway_binary()?);
+    why.args(["why", "secret", "--url", &format!("http://{}", gateway.address)]);
+    why.arg("--token-file").arg(dir.path().join("token"));
+    let (succeeded, text) = run("why", &mut why, LIMIT, dir.path())?;
+    assert!(succeeded && text.contains("default/shady: rejected by the gateway: untrusted"), "{text}");
+    Ok(())
+}

@@ -18,6 +18,10 @@ tests:
       - {series: 'slimfaas_function_requests_total{namespace="well", function="busy", code="2xx"}', values: 0+6000x21}
       - {series: 'slimfaas_function_requests_total{namespace="well", function="rare", code="5xx"}', values: 0+3x21}
 
+      # SlimFaasFunctionUnprotected: lasting; during the restart of an agent.
+      - {series: 'slimfaas_function_unprotected{namespace="ill", function="broken"}', values: 1x21}
+      - {series: 'slimfaas_function_unprotected{namespace="well", function="busy"}', values: _x19 1 stale}
+
       # SlimFaasQueueBehind
       - {series: 'slimfaas_function_queue_oldest_ready_seconds{namespace="ill", function="broken"}', values: 0+60x21}
       - {series: 'slimfaas_function_queue_oldest_ready_seconds{namespace="well", function="busy"}', values: 290x21}
@@ -124,4 +128,5 @@ tests:
           - {value: 1, labels: '{alertname="SlimFaasStoreBehind", namespace="ill", node="slimfaas-1"}'}
           - {value: 1, labels: '{alertname="SlimFaasDiskFull", namespace="ill", pod="slimfaas-0"}'}
           - {value: 1, labels: '{alertname="SlimFaasForgedTags", namespace="ill", pod="slimfaas-agent-a"}'}
+          - {value: 1, labels: '{alertname="SlimFaasFunctionUnprotected", namespace="ill", function="broken"}'}
           - {value: 1, labels: '{alertname="SlimFaasTelemetryLost", namespace="ill", signal="logs"}'}

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use xtask::cargo::{BINARY, in_repository};
-use xtask::ebpf::{self, EbpfVariant};
+use xtask::ebpf;
 use xtask::tools;
 
 use super::steps::{Step, wrap};
@@ -24,6 +24,7 @@ const SOAK: &[(&str, &str)] = &[
     ("SLIMFAAS_FLOOD_SECONDS", "300"),
     ("SLIMFAAS_FREEZE_CYCLES", "2000"),
     ("SLIMFAAS_FREEZE_MINUTES", "60"),
+    ("SLIMFAAS_GUARDED_STARTS", "200"),
     ("SLIMFAAS_KAFKA_RECORDS", "100000"),
     ("SLIMFAAS_SERVICE_COLD_STARTS", "20"),
     ("SLIMFAAS_STORM_SECONDS", "120"),
@@ -75,15 +76,15 @@ impl SuiteRunner {
     }
 }
 
-/// Passes the eBPF objects to the kernel suite, or the reason why there are none. The suite then skips or fails.
+/// Passes the eBPF object to the kernel suite, or the reason why there is none. The suite then skips or fails.
 fn provide_ebpf_programs(tests: &mut Command) {
     const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
     if !rustix::process::geteuid().is_root() {
         tests.env(NO_PROGRAMS, "needs root");
         return;
     }
-    match ebpf::build(EbpfVariant::Logging).and_then(|logging| Ok((ebpf::build(EbpfVariant::Silent)?, logging))) {
-        Ok((object, logging)) => tests.env(ebpf::OBJECT_VARIABLE, object).env(ebpf::LOGGING_OBJECT_VARIABLE, logging),
+    match ebpf::build() {
+        Ok(object) => tests.env(ebpf::OBJECT_VARIABLE, object),
         Err(error) => tests.env(NO_PROGRAMS, format!("{error:#}")),
     };
 }

@@ -21,6 +21,7 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
     ("kube-scheduler", "kubernetes-server=1.34.3", "kube-scheduler"),
     ("kubectl", "kubernetes-client=1.34.3", "kubectl"),
     ("kubelet", "kubernetes-node=1.34.3", "kubelet"),
+    ("traefik", "traefik=3.7.1", "traefik"),
 ];
 
 /// Installs the tool `name` below `dir` if necessary, and returns the link to it in `dir/bin`.

@@ -48,24 +48,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   verbs: [create, patch]
 {{- end }}
 
-{{- define "slimfaas.agentMetadata" -}}
-name: slimfaas-agent
-namespace: {{ .Release.Namespace | quote }}
-labels: {{- include "slimfaas.labels" . | nindent 2 }}
-{{- end }}
-
 {{- define "slimfaas.kafkaMetadata" -}}
 name: slimfaas-kafka
 namespace: {{ .Release.Namespace | quote }}
 labels: {{- include "slimfaas.labels" . | nindent 2 }}
-{{- end }}
-
-{{- define "slimfaas.identitySecret" -}}
-{{ .Values.agent.existingSecret | default "slimfaas-identity" | quote }}
-{{- end }}
-
-{{- define "slimfaas.peerSecret" -}}
-{{ .Values.peerKey.existingSecret | default "slimfaas-peer" | quote }}
 {{- end }}
 
 {{/* Fields of a pod's securityContext. Takes a list of the root context and the names of the ids that the pod needs. */}}

@@ -2,7 +2,7 @@
 {{- with .Values.monitoring }}
 {{- if .enabled }}
 {{- $labels := merge (dict) .labels (include "slimfaas.labels" $ | fromYaml) }}
-{{- range list "servicemonitor" "podmonitor" "alerts" }}
+{{- range list "servicemonitor" "alerts" }}
 {{- $object := $.Files.Get (printf "monitoring/%s.yaml" .) | fromYaml }}
 {{- $metadata := dict "name" $object.metadata.name "namespace" $.Release.Namespace "labels" $labels }}
 ---

@@ -1,7 +1,15 @@
+{{- if (.Values.agent).enabled }}
+{{- $advice := "install the chart slimfaas-agent once per cluster, and remove this value or set it to false" }}
+{{- fail (printf "agent.enabled is no longer supported: %s (docs/kubernetes.md#node-agent)" $advice) }}
+{{- end -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "slimfaas.metadata" . | nindent 2 }}
+    {{- if not .Values.ignoreAgent }}
+    # Node agents treat the pods of this ServiceAccount as gateways, in the namespaces where it may scale workloads.
+    slimfaas.io/gateway: "true"
+    {{- end }}
   {{- with .Values.serviceAccount.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}

@@ -93,9 +93,6 @@ spec:
             {{- end }}
             - {name: SlimFaas__AdminTokenFile, value: /etc/slimfaas/admin/token}
             - {name: SlimFaas__ViewerTokenFile, value: /etc/slimfaas/admin/viewer-token}
-            {{- if .Values.agent.enabled }}
-            - {name: SlimFaas__Identity__SaltFile, value: /etc/slimfaas/identity/salt}
-            {{- end }}
             {{- with .Values.namespaces }}
             - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
             {{- end }}
@@ -121,9 +118,6 @@ spec:
             - {name: peer-key, mountPath: /etc/slimfaas/peer, readOnly: true}
             {{- end }}
             - {name: admin-token, mountPath: /etc/slimfaas/admin, readOnly: true}
-            {{- if .Values.agent.enabled }}
-            - {name: identity, mountPath: /etc/slimfaas/identity, readOnly: true}
-            {{- end }}
       volumes:
         {{- if not .Values.persistence.enabled }}
         - name: data
@@ -136,11 +130,6 @@ spec:
         # Optional. The entry `token` grants admin access, and `viewer-token` read-only access.
         - name: admin-token
           secret: {secretName: slimfaas-admin, optional: true}
-        {{- if .Values.agent.enabled }}
-        # Only agents get the tag signing keys.
-        - name: identity
-          secret: {secretName: {{ include "slimfaas.identitySecret" . }}, items: [{key: salt, path: salt}]}
-        {{- end }}
   {{- with .Values.persistence }}
   {{- if .enabled }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: {{ .whenDeleted }}, whenScaled: {{ .whenScaled }}}

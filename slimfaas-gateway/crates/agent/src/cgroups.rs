@@ -13,8 +13,6 @@ use super::observed::{CgroupId, FoundCgroups, PodCgroup};
 const PARENT_LEVELS: u32 = 5;
 /// The depth of pods below `kubepods`: one level for the QoS class, two with systemd.
 const POD_LEVELS: u32 = 3;
-/// Length of a pod's UID, including hyphens.
-const UID_LEN: usize = 36;
 
 /// Scans the hierarchy below `root`. Cgroups that disappear meanwhile are skipped.
 pub(crate) fn find(root: &Path) -> io::Result<FoundCgroups> {
@@ -26,7 +24,7 @@ pub(crate) fn find(root: &Path) -> io::Result<FoundCgroups> {
 fn find_parents(dir: &Path, levels: u32, found: &mut FoundCgroups) {
     for (path, name, id) in children(dir) {
         if is_parent(&name) {
-            found.parents.insert(id);
+            found.parents.insert(id, path.clone());
             find_pods(&path, POD_LEVELS, found);
         } else if levels > 1 && !name.ends_with(".service") && !name.ends_with(".scope") {
             find_parents(&path, levels - 1, found);
@@ -62,15 +60,8 @@ fn is_parent(name: &str) -> bool {
 /// Extracts the UID from `pod<UID>` (cgroupfs) or `kubepods-burstable-pod<UID>.slice` (systemd, with underscores).
 fn pod_uid(name: &str) -> Option<String> {
     let plain = name.strip_suffix(".slice").unwrap_or(name);
-    let start = plain.len().checked_sub(UID_LEN)?;
-    let (before, uid) = (plain.get(..start)?, plain.get(start..)?);
-    let is_named = before == "pod" || before.ends_with("-pod");
-    let uid = uid.replace('_', "-");
-    let is_uid = uid.bytes().enumerate().all(|(at, byte)| match at {
-        8 | 13 | 18 | 23 => byte == b'-',
-        _ => byte.is_ascii_hexdigit(),
-    });
-    (is_named && is_uid).then_some(uid)
+    let uid = plain.strip_prefix("pod").or_else(|| Some(plain.rsplit_once("-pod")?.1))?;
+    Some(uid.replace('_', "-"))
 }
 
 #[cfg(test)]
@@ -88,9 +79,8 @@ mod tests {
         check("kubepods-burstable-pod0f3d1c9e_8a55_4b1e_9f3e_6f2b8d7c4a10.slice", Some(UID));
         check("kubepods-pod0f3d1c9e_8a55_4b1e_9f3e_6f2b8d7c4a10.slice", Some(UID));
         check("tripod0f3d1c9e-8a55-4b1e-9f3e-6f2b8d7c4a10", None);
-        check("pod0f3d1c9e-8a55-4b1e-9f3e-6f2b8d7c4a1", None);
-        check("pod0f3d1c9e-8a55-4b1e-9f3e-6f2b8d7c4a1g", None);
-        check("podé", None);
+        check("kubepods-pod0f3d1c9e8a554b1e9f3e6f2b8d7c4a10.slice", Some("0f3d1c9e8a554b1e9f3e6f2b8d7c4a10"));
+        check("kubelet-kubepods-burstable.slice", None);
         check("burstable", None);
     }
 
@@ -124,7 +114,8 @@ mod tests {
         make(&format!("system.slice/pod{UID}"));
         let found = find(dir.path()).expect("a hierarchy");
         assert_eq!(found.root, make(""));
-        assert_eq!(found.parents, [make("kubepods"), make("node.slice/kubelet.slice/kubelet-kubepods.slice")].into());
+        let parents = ["kubepods", "node.slice/kubelet.slice/kubelet-kubepods.slice"].map(make_pod);
+        assert_eq!(found.parents, parents.map(|parent| (parent.id, parent.path)).into());
         assert_eq!(found.pods, [(UID.into(), pod), (other.into(), nested)].into());
         assert!(find(&dir.path().join("nowhere")).is_err());
     }

@@ -1,8 +1,8 @@
 //! The contents of the kernel's maps, and the changes between two versions of them. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use slimfaas_ebpf::contract::{ExclusionKey, GuardEntry, GuardKey, Identity, IdentityEntry, TagKeys};
+use slimfaas_ebpf::contract::{GuardEntry, Identity, IdentityEntry, PortFlags, PortKey, RuleFlags, RuleKey, TagKeys};
 
 /// The contents of the BPF maps that the agent writes.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -10,12 +10,14 @@ pub struct MapContents {
     /// Identities by the inode number of the cgroup v2 directory. A process has the identity of its innermost cgroup in
     /// this map: `NODE` for the root, `NONE` for the parent of all pods, and the workload's for a pod.
     pub cgroups: BTreeMap<u64, Identity>,
-    /// Namespace and flags of each known workload.
+    /// Names and flags of each known workload.
     pub known: BTreeMap<Identity, IdentityEntry>,
-    /// Guarded ports, by cgroup and port number.
-    pub guards: BTreeMap<GuardKey, GuardEntry>,
-    /// Pairs of a function and a caller that it rejects.
-    pub exclusions: BTreeSet<ExclusionKey>,
+    /// Guards of all classified pods, including open ones, by the inode number of the pod's cgroup.
+    pub guards: BTreeMap<u64, GuardEntry>,
+    /// Ports that differ from the other ports of their pod.
+    pub ports: BTreeMap<PortKey, PortFlags>,
+    /// Callers that a pod treats differently from the rest of their namespace, or from other namespaces.
+    pub rules: BTreeMap<RuleKey, RuleFlags>,
     /// Keys that sign and verify tags.
     pub keys: TagKeys,
 }
@@ -25,14 +27,18 @@ pub struct MapContents {
 pub enum MapChange {
     /// Replaces the tag keys.
     SetKeys(TagKeys),
-    /// Adds or updates the guard of a port.
-    SetGuard(GuardKey, GuardEntry),
-    /// Stops guarding a port.
-    RemoveGuard(GuardKey),
-    /// Denies a caller access to a function.
-    AddExclusion(ExclusionKey),
-    /// Lifts the exclusion of a caller.
-    RemoveExclusion(ExclusionKey),
+    /// Adds or updates the guard of a pod.
+    SetGuard(u64, GuardEntry),
+    /// Makes a pod unclassified.
+    RemoveGuard(u64),
+    /// Adds or updates the flags of a port.
+    SetPort(PortKey, PortFlags),
+    /// Removes the flags of a port.
+    RemovePort(PortKey),
+    /// Adds or updates the rule for a caller.
+    SetRule(RuleKey, RuleFlags),
+    /// Removes the rule for a caller.
+    RemoveRule(RuleKey),
     /// Adds or updates a known workload.
     SetWorkload(Identity, IdentityEntry),
     /// Removes a workload from the known ones.
@@ -47,94 +53,103 @@ impl MapContents {
     /// The changes from `self` to `to`. Those that revoke access come first, so an interrupted update grants no
     /// workload more than both versions do, except for changes of the workload's own entry.
     pub fn changes(&self, to: &Self) -> Vec<MapChange> {
+        let ports = strictest(&self.ports, &to.ports, |a, b| PortFlags(stricter(a.0, b.0, PortFlags::PEER.0)));
+        let rules = strictest(&self.rules, &to.rules, |a, b| RuleFlags(stricter(a.0, b.0, RuleFlags::EXCLUDED.0)));
         let mut changes = Vec::new();
-        changes.extend(missing(&self.cgroups, &to.cgroups).map(|(cgroup, _)| MapChange::RemoveCgroup(*cgroup)));
-        changes.extend(missing(&self.known, &to.known).map(|(identity, _)| MapChange::RemoveWorkload(*identity)));
-        changes.extend(new(&self.guards, &to.guards).map(|(key, guard)| MapChange::SetGuard(*key, *guard)));
-        changes.extend(to.exclusions.difference(&self.exclusions).map(|key| MapChange::AddExclusion(*key)));
-        if self.keys != to.keys {
-            changes.push(MapChange::SetKeys(to.keys));
-        }
-        changes.extend(new(&self.known, &to.known).map(|(identity, entry)| MapChange::SetWorkload(*identity, *entry)));
-        changes
-            .extend(new(&self.cgroups, &to.cgroups).map(|(cgroup, identity)| MapChange::SetCgroup(*cgroup, *identity)));
-        changes.extend(self.exclusions.difference(&to.exclusions).map(|key| MapChange::RemoveExclusion(*key)));
-        changes.extend(missing(&self.guards, &to.guards).map(|(key, _)| MapChange::RemoveGuard(*key)));
+        changes.extend(removals(&self.cgroups, &to.cgroups, MapChange::RemoveCgroup));
+        changes.extend(removals(&self.known, &to.known, MapChange::RemoveWorkload));
+        changes.extend(removals(&self.guards, &to.guards, MapChange::RemoveGuard));
+        // A rule for a peer takes effect with a peer port, so ports change only while the rules are strictest.
+        changes.extend(removals(&self.rules, &rules, MapChange::RemoveRule));
+        changes.extend(updates(&self.rules, &rules, MapChange::SetRule));
+        changes.extend(removals(&self.ports, &ports, MapChange::RemovePort));
+        changes.extend(updates(&self.ports, &ports, MapChange::SetPort));
+        changes.extend(updates(&self.guards, &to.guards, MapChange::SetGuard));
+        changes.extend(removals(&ports, &to.ports, MapChange::RemovePort));
+        changes.extend(updates(&ports, &to.ports, MapChange::SetPort));
+        changes.extend(removals(&rules, &to.rules, MapChange::RemoveRule));
+        changes.extend(updates(&rules, &to.rules, MapChange::SetRule));
+        changes.extend((self.keys != to.keys).then_some(MapChange::SetKeys(to.keys)));
+        changes.extend(updates(&self.known, &to.known, MapChange::SetWorkload));
+        changes.extend(updates(&self.cgroups, &to.cgroups, MapChange::SetCgroup));
         changes
     }
 }
 
-/// Entries of `from` whose keys are not in `to`.
-fn missing<'a, K: Ord, V>(from: &'a BTreeMap<K, V>, to: &'a BTreeMap<K, V>) -> impl Iterator<Item = (&'a K, &'a V)> {
-    from.iter().filter(|(key, _)| !to.contains_key(key))
+/// Keeps the grants that both sets of flags have, and the `restrictions` that either has.
+const fn stricter(a: u32, b: u32, restrictions: u32) -> u32 {
+    (a & b) | ((a | b) & restrictions)
 }
 
-/// Entries of `to` that are new or different.
-fn new<'a, K: Ord, V: PartialEq>(
-    from: &'a BTreeMap<K, V>,
-    to: &'a BTreeMap<K, V>,
-) -> impl Iterator<Item = (&'a K, &'a V)> {
-    to.iter().filter(|(key, value)| from.get(key) != Some(value))
+/// Merges two maps of flags, in which a missing entry has no flag.
+fn strictest<K: Ord + Copy, V: Copy + Default + PartialEq>(
+    a: &BTreeMap<K, V>,
+    b: &BTreeMap<K, V>,
+    merge: fn(V, V) -> V,
+) -> BTreeMap<K, V> {
+    let merged = |key: &K| {
+        let (a, b) = (a.get(key).copied(), b.get(key).copied());
+        let flags = merge(a.unwrap_or_default(), b.unwrap_or_default());
+        (a == b || flags != V::default()).then_some((*key, flags))
+    };
+    a.keys().chain(b.keys()).filter_map(merged).collect()
+}
+
+/// Returns a change for each key of `from` that is not in `to`.
+fn removals<K: Ord + Copy, V>(
+    from: &BTreeMap<K, V>,
+    to: &BTreeMap<K, V>,
+    change: fn(K) -> MapChange,
+) -> impl Iterator<Item = MapChange> {
+    from.keys().filter(|key| !to.contains_key(key)).copied().map(change)
+}
+
+/// Returns a change for each entry of `to` that is new or different.
+fn updates<K: Ord + Copy, V: Copy + PartialEq>(
+    from: &BTreeMap<K, V>,
+    to: &BTreeMap<K, V>,
+    change: fn(K, V) -> MapChange,
+) -> impl Iterator<Item = MapChange> {
+    to.iter().filter(|(key, value)| from.get(key) != Some(value)).map(move |(key, value)| change(*key, *value))
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use slimfaas_ebpf::contract::{GuardFlags, IdentityFlags, Key, NamespaceId};
+    use slimfaas_ebpf::contract::{GuardFlags, IdentityFlags, NameDigest};
+    use slimfaas_ebpf::policy::{self, SynSender};
+    use slimfaas_ebpf::tag::TagCheck;
 
     use super::*;
 
-    const ENTRY: IdentityEntry = IdentityEntry { namespace: NamespaceId(7), flags: IdentityFlags(0) };
+    const SHOP: NameDigest = digest(1);
 
-    fn guard_key(port: u16) -> GuardKey {
-        GuardKey { cgroup: 1, port, reserved_a: 0, reserved_b: 0 }
-    }
-
-    #[test]
-    fn revokes_before_it_grants() {
-        let guard = GuardEntry { function: Identity(5), namespace: NamespaceId(7), flags: GuardFlags(0) };
-        let exclusion = |caller| ExclusionKey { function: Identity(5), caller: Identity(caller) };
-        let from = MapContents {
-            cgroups: [(10, Identity(5)), (11, Identity(6))].into(),
-            known: [(Identity(5), ENTRY), (Identity(6), ENTRY)].into(),
-            guards: [(guard_key(80), guard)].into(),
-            exclusions: [exclusion(6)].into(),
-            keys: TagKeys::default(),
-        };
-        let keys = TagKeys { present: TagKeys::HAS_CURRENT, current: Key { k0: 1, k1: 2 }, ..TagKeys::default() };
-        let untrusted = IdentityEntry { flags: IdentityFlags::UNTRUSTED, ..ENTRY };
-        let to = MapContents {
-            cgroups: [(10, Identity(5)), (12, Identity(8))].into(),
-            known: [(Identity(5), untrusted), (Identity(8), ENTRY)].into(),
-            guards: [(guard_key(81), guard)].into(),
-            exclusions: [exclusion(8)].into(),
-            keys,
-        };
-        assert_eq!(
-            from.changes(&to),
-            [
-                MapChange::RemoveCgroup(11),
-                MapChange::RemoveWorkload(Identity(6)),
-                MapChange::SetGuard(guard_key(81), guard),
-                MapChange::AddExclusion(exclusion(8)),
-                MapChange::SetKeys(keys),
-                MapChange::SetWorkload(Identity(5), untrusted),
-                MapChange::SetWorkload(Identity(8), ENTRY),
-                MapChange::SetCgroup(12, Identity(8)),
-                MapChange::RemoveExclusion(exclusion(6)),
-                MapChange::RemoveGuard(guard_key(80)),
-            ]
-        );
+    const fn digest(a: u32) -> NameDigest {
+        NameDigest { a, ..NameDigest::NONE }
     }
 
     impl MapContents {
+        /// Returns whether a workload of this namespace may connect to port 0 of pod 0.
+        fn admits(&self, namespace: NameDigest) -> bool {
+            let entry = IdentityEntry { namespace, name: digest(3), ..IdentityEntry::default() };
+            let rule = |caller| self.rules.get(&RuleKey { pod: 0, caller }).copied().unwrap_or_default();
+            let rules = policy::matching_rules(&entry, rule);
+            let sender =
+                SynSender { check: TagCheck::Valid(Identity(9)), entry: Some(&entry), rules, is_loopback: false };
+            let (guard, port) = (self.guards.get(&0), self.ports.get(&PortKey::new(0, 0)).copied().unwrap_or_default());
+            guard.is_some_and(|guard| !policy::is_guarded(guard.flags, port))
+                || policy::decide_guard(&sender, guard, port).allows()
+        }
+
         fn apply(&mut self, change: MapChange) {
             match change {
                 MapChange::SetKeys(keys) => self.keys = keys,
                 MapChange::SetGuard(key, guard) => _ = self.guards.insert(key, guard),
                 MapChange::RemoveGuard(key) => _ = self.guards.remove(&key),
-                MapChange::AddExclusion(key) => _ = self.exclusions.insert(key),
-                MapChange::RemoveExclusion(key) => _ = self.exclusions.remove(&key),
+                MapChange::SetPort(key, flags) => _ = self.ports.insert(key, flags),
+                MapChange::RemovePort(key) => _ = self.ports.remove(&key),
+                MapChange::SetRule(key, flags) => _ = self.rules.insert(key, flags),
+                MapChange::RemoveRule(key) => _ = self.rules.remove(&key),
                 MapChange::SetWorkload(identity, entry) => _ = self.known.insert(identity, entry),
                 MapChange::RemoveWorkload(identity) => _ = self.known.remove(&identity),
                 MapChange::SetCgroup(cgroup, identity) => _ = self.cgroups.insert(cgroup, identity),
@@ -145,23 +160,39 @@ mod tests {
 
     fn any_desired() -> impl Strategy<Value = MapContents> {
         let cgroups = prop::collection::btree_map(0..6_u64, (0..4_u32).prop_map(Identity), 0..5);
-        let entry = (0..3_u32, 0..4_u32).prop_map(|(namespace, flags)| IdentityEntry {
-            namespace: NamespaceId(namespace),
-            flags: IdentityFlags(flags),
-        });
+        let entry =
+            (0..4_u32).prop_map(|flags| IdentityEntry { flags: IdentityFlags(flags), ..IdentityEntry::default() });
         let known = prop::collection::btree_map((2..8_u32).prop_map(Identity), entry, 0..5);
-        let guard =
-            (0..3_u32).prop_map(|function| GuardEntry { function: Identity(function), ..GuardEntry::default() });
-        let guards = prop::collection::btree_map((0..4_u16).prop_map(guard_key), guard, 0..4);
-        let exclusion = (0..3_u32, 0..3_u32)
-            .prop_map(|(function, caller)| ExclusionKey { function: Identity(function), caller: Identity(caller) });
-        let exclusions = prop::collection::btree_set(exclusion, 0..5);
-        (cgroups, known, guards, exclusions, 0..3_u32).prop_map(|(cgroups, known, guards, exclusions, generation)| {
-            MapContents { cgroups, known, guards, exclusions, keys: TagKeys { generation, ..TagKeys::default() } }
+        let guard = (0..3_u32).prop_map(|flags| GuardEntry {
+            function: Identity(5),
+            namespace: SHOP,
+            flags: GuardFlags(flags),
+        });
+        let guards = prop::collection::btree_map(0..2_u64, guard, 0..3);
+        let port = (0..2_u16).prop_map(|port| PortKey::new(0, port));
+        let ports = prop::collection::btree_map(port, (0..16_u32).prop_map(PortFlags), 0..3);
+        let caller = (0..4_u32).prop_map(|caller| RuleKey { pod: 0, caller: digest(caller) });
+        // A peer port is no restriction for a peer.
+        let flags = (0..32_u32).prop_map(|flags| RuleFlags(flags & !RuleFlags::PEER.0));
+        let rules = prop::collection::btree_map(caller, flags, 0..3);
+        let keys = (0..3_u32).prop_map(|generation| TagKeys { generation, ..TagKeys::default() });
+        (cgroups, known, guards, ports, rules, keys).prop_map(|(cgroups, known, guards, ports, rules, keys)| {
+            MapContents { cgroups, known, guards, ports, rules, keys }
         })
     }
 
     proptest! {
+        #[test]
+        fn interrupted_update_admits_no_caller_that_both_versions_deny(from in any_desired(), to in any_desired()) {
+            let mut state = from.clone();
+            for change in from.changes(&to) {
+                state.apply(change);
+                for caller in [SHOP, digest(2)] {
+                    prop_assert!(!state.admits(caller) || from.admits(caller) || to.admits(caller), "{change:?}");
+                }
+            }
+        }
+
         #[test]
         fn changes_lead_to_the_desired_contents(from in any_desired(), to in any_desired()) {
             let mut state = from.clone();

@@ -9,7 +9,6 @@
 mod clients;
 pub mod containers;
 mod plan;
-mod report;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +20,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures::FutureExt;
-pub(crate) use report::report_to_gateways;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use slimfaas_cluster::kube::node::NodePod;
+use slimfaas_cluster::kube::node::objects::NodePod;
+use slimfaas_ebpf::contract::ConnectionKey;
 use slimfaas_model::freeze::{FreezeState, PodReport};
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::{mpsc, watch};
@@ -46,6 +45,8 @@ const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const PROCESSES_MAX: usize = 1000;
 /// Poll interval while another thread counts a pod's connections.
 const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// CPU time between two attempts to freeze above which a pod may still be answering a scrape.
+const SCRAPE_CPU_TIME: Duration = Duration::from_millis(4);
 
 /// Options of `slimfaas-agent run` for frozen pods.
 #[derive(Clone, Debug, clap::Args)]
@@ -212,6 +213,8 @@ struct ManagedPod {
     /// PIDs in the pod's containers at the last sample without an exec command.
     own_processes: Vec<u32>,
     clients: Clients,
+    /// Cumulative CPU time at the last attempt to freeze with a collector connected.
+    cpu_time: Duration,
     plan: FreezePlan,
     due: Instant,
     page_out: Option<PageOut>,
@@ -226,6 +229,7 @@ struct PageOut {
 impl FreezerWorker {
     /// Runs until the sender of candidates is gone, and then thaws all pods.
     async fn run(mut self, mut thaws: mpsc::UnboundedReceiver<CgroupId>) {
+        let mut allowed = Uids::default();
         loop {
             let pods = self.pods.values().filter(|pod| pod.obstacle.is_none());
             let due = pods.map(|pod| pod.due).chain([self.polled + POLL_INTERVAL]).min();
@@ -242,13 +246,18 @@ impl FreezerWorker {
                     self.follow();
                 }
                 // If the sender is gone, so is the other one.
-                Ok(()) = self.allowed.changed() => self.pods.values_mut().for_each(ManagedPod::schedule_now),
+                Ok(()) = self.allowed.changed() => {
+                    // Only the pods concerned, so that a gateway causes no work on other tenants' pods.
+                    let before = std::mem::replace(&mut allowed, Arc::clone(&self.allowed.borrow()));
+                    let pods = self.pods.iter_mut().filter(|(uid, _)| before.contains(*uid) != allowed.contains(*uid));
+                    pods.for_each(|(_, pod)| pod.schedule_now());
+                }
                 () = clock::until(due) => {}
             }
             if clock::now() >= self.polled + POLL_INTERVAL {
                 self.poll();
             }
-            self.step_all();
+            self.step_all(&allowed);
         }
         self.pods.values_mut().for_each(ManagedPod::thaw);
     }
@@ -292,8 +301,7 @@ impl FreezerWorker {
         }
     }
 
-    fn step_all(&mut self) {
-        let allowed = Arc::clone(&self.allowed.borrow());
+    fn step_all(&mut self, allowed: &Uids) {
         for (uid, pod) in &mut self.pods {
             pod.follow_page_out();
             if pod.due > clock::now() || pod.obstacle.is_some() {
@@ -340,6 +348,7 @@ impl ManagedPod {
             containers: None,
             own_processes: Vec::new(),
             clients: Clients::default(),
+            cpu_time: Duration::ZERO,
             plan: FreezePlan::default(),
             due: clock::now(),
             page_out: None,
@@ -382,11 +391,12 @@ impl ManagedPod {
         may_freeze: bool,
         settings: &FreezerSettings,
     ) -> Result<(), FreezeError> {
+        // Counting starts while the pod is in use, because a collector is recognized only by its SYN.
+        let containers = self.find(counters)?;
         if self.plan.is_awake() && !may_freeze {
             self.due = clock::now() + POLL_INTERVAL;
             return Ok(());
         }
-        let containers = self.find(counters)?;
         loop {
             let sample = self.sample(&containers, counters, &settings.proc)?;
             let wait = match self.plan.step(sample, may_freeze, settings.times) {
@@ -422,12 +432,20 @@ impl ManagedPod {
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
-        match self.clients.are_connected(&settings.proc, process)? {
+        let pod = self.candidate.cgroup.id;
+        let is_scrape = |connection: ConnectionKey| counters.is_scrape(ConnectionKey { pod, ..connection });
+        match self.clients.are_connected(&settings.proc, process, is_scrape)? {
             None => return Ok(COUNT_POLL_INTERVAL),
             Some(true) => {
                 return Ok(self.plan.aborted(before, settings.times, Some("clients keep connections to it open")));
             }
             Some(false) => {}
+        }
+        if self.clients.has_scrapes {
+            let earlier = std::mem::replace(&mut self.cpu_time, containers.cpu_time()?);
+            if self.cpu_time > earlier + SCRAPE_CPU_TIME {
+                return Ok(self.plan.aborted(before, settings.times, None));
+            }
         }
         counters.report_next(self.candidate.cgroup.id)?;
         let has_stopped = containers.freeze()?;

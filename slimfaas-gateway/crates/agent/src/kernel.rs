@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub(crate) use arrivals::{ArrivalCounters, ThawReports};
 use aya::programs::{CgroupSkb, CgroupSockAddr, CgroupSockopt, Program, SockOps};
@@ -16,19 +17,25 @@ use aya::{Ebpf, EbpfLoader};
 use aya_log::EbpfLogger;
 pub use error::KernelError;
 pub use maps::{Forger, KernelCounters};
+
+pub use crate::denials::KernelDenial;
 use rustix::process::{Resource, Rlimit};
-use slimfaas_ebpf::contract::{map_names, program_names};
+use slimfaas_ebpf::contract::{KernelSetting, map_names, program_names};
 
 use super::bpf;
 use super::desired::{MapChange, MapContents};
 use super::pins::Pins;
 
 /// The maps that outlive the agent.
-const PINNED: [&str; 8] = [
+const PINNED: [&str; 12] = [
     map_names::CGROUPS,
     map_names::KNOWN,
     map_names::GUARDS,
-    map_names::EXCLUSIONS,
+    map_names::PORTS,
+    map_names::RULES,
+    map_names::SETTINGS,
+    map_names::DENIALS,
+    map_names::ADMITTED,
     map_names::KEYS,
     map_names::SOCKETS,
     map_names::COUNTERS,
@@ -45,7 +52,7 @@ const EVERYWHERE: [Attachment; 4] = [
     (program_names::CONNECT6, 11),
     (program_names::GETSOCKOPT, 21),
 ];
-/// The guard program. It runs for every packet, so it attaches only to pods with a guarded port.
+/// The guard program. It attaches to the parent of all pods, so it is in place before a new pod starts.
 const GUARD: Attachment = (program_names::GUARD, 0);
 /// The program that counts arrivals. It attaches only to pods that may be frozen.
 const ARRIVALS: Attachment = (program_names::ARRIVALS, 0);
@@ -64,8 +71,7 @@ pub struct LoadOptions<'a> {
 pub struct Kernel {
     ebpf: Ebpf,
     maps: maps::Maps,
-    /// Reader of the programs' log; present only if they were built with `--log`.
-    log: Option<EbpfLogger<ProgramLog>>,
+    log: EbpfLogger<ProgramLog>,
     links: links::CgroupLinks,
 }
 
@@ -106,22 +112,22 @@ impl Kernel {
             load_program(program).map_err(|error| KernelError::program(name, "load", error))?;
         }
         let maps = maps::Maps::take(&mut ebpf)?;
-        let log = match EbpfLogger::init_with_logger(&mut ebpf, ProgramLog) {
-            Ok(logger) => Some(logger),
-            Err(aya_log::Error::MapNotFound) => None,
-            Err(error) => return Err(KernelError::Log(error.to_string())),
-        };
+        let log =
+            EbpfLogger::init_with_logger(&mut ebpf, ProgramLog).map_err(|error| KernelError::Log(error.to_string()))?;
         Ok(Self { ebpf, maps, log, links: links::CgroupLinks::new(options.pins) })
     }
 
-    /// Attaches the guard to pods, as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
+    /// Attaches the guard as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
     /// detaches the programs of an earlier agent.
+    ///
+    /// Call it only once the maps are complete. After a change of their layout they start empty, and until this call
+    /// the earlier programs keep enforcing with the earlier maps.
     ///
     /// # Errors
     /// Fails if a link cannot be created, pinned or removed. If attaching fails, the earlier programs stay and the new
     /// ones are removed.
-    pub fn attach(&mut self, root: &Path, guarded: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
-        self.guard(guarded).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
+    pub fn attach(&mut self, root: &Path, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
+        self.guard(parents).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
             if let Err(error) = self.links.abandon() {
                 tracing::error!(%error, "failed to detach new programs; old and new are both attached");
             }
@@ -136,15 +142,15 @@ impl Kernel {
         })
     }
 
-    /// Attaches the guard to exactly these cgroups of pods, by inode number; skips those that no longer exist.
+    /// Attaches the guard to exactly these parents of pods, by inode number; skips those that no longer exist.
     ///
     /// # Errors
-    /// Returns the first failure to attach or detach, after attempting every pod.
-    pub fn guard(&mut self, pods: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
+    /// Returns the first failure to attach or detach, after attempting every cgroup.
+    pub fn guard(&mut self, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         let what = attachable(&self.ebpf, GUARD)?;
         let prefix = format!("{}-", what.name);
         let wanted: BTreeMap<String, &Path> =
-            pods.iter().map(|(id, path)| (format!("{prefix}{id}"), path.as_path())).collect();
+            parents.iter().map(|(id, path)| (format!("{prefix}{id}"), path.as_path())).collect();
         let mut result = Ok(());
         for (link, path) in &wanted {
             if !self.links.has(link) {
@@ -182,8 +188,33 @@ impl Kernel {
         changes.iter().try_for_each(|change| self.maps.apply(*change))
     }
 
+    /// Closes unclassified pods to all but the node for this time from now, replacing any earlier deadline.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn hold_unclassified(&mut self, time: Duration) -> Result<(), KernelError> {
+        let until = maps::now().saturating_add(time).as_nanos();
+        self.maps.set(KernelSetting::HoldUntil, u64::try_from(until).unwrap_or(u64::MAX))
+    }
+
+    /// Enables or disables the programs' rate-limited log of dropped connections.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn set_logging(&mut self, is_enabled: bool) -> Result<(), KernelError> {
+        self.maps.set(KernelSetting::Logging, is_enabled.into())
+    }
+
     pub(crate) fn print_log(&mut self) {
-        self.log.iter_mut().for_each(EbpfLogger::flush);
+        self.log.flush();
+    }
+
+    /// Returns the recent denials, sorted by function, caller, port and outcome.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be read.
+    pub fn denials(&self) -> Result<Vec<KernelDenial>, KernelError> {
+        self.maps.denials()
     }
 
     /// Reads the programs' counters, summed over all CPUs.
@@ -229,7 +260,7 @@ fn programs() -> impl Iterator<Item = Attachment> {
 }
 
 /// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses. Its own are four on
-/// the root, and one on each pod with a guarded port.
+/// the root, and one on the parent of all pods.
 ///
 /// # Errors
 /// Fails if the cgroup cannot be opened or queried.

@@ -1,15 +1,19 @@
 //! The node agent: loads the eBPF programs that tag connections and guard private functions, and keeps their maps up to
 //! date.
 //!
-//! Start with `run`, which watches the API server, the gateways and the node. `observed` derives the map contents
-//! ([`desired`]) from that, [`kernel`] writes them, and [`pins`] lets them outlive the agent's process.
+//! Start with `run`, which watches the API server and the node. `observed` holds what it has seen, including the
+//! `authority` of installations, the `secrets`, and the progress of an `uninstall`. `policy` derives the map contents
+//! ([`desired`]) from that, [`kernel`] writes them, and [`pins`] lets them outlive the agent's process. `gateways`
+//! reports the result.
 //! [`capabilities`] reports what a node lacks, `paths` locates the cgroups and the bpffs, and [`freezer`] freezes idle
 //! pods.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+mod authority;
 mod bpf;
 pub mod capabilities;
 mod cgroups;
+mod denials;
 pub mod desired;
 pub mod freezer;
 mod gateways;
@@ -17,10 +21,13 @@ pub mod kernel;
 mod observed;
 mod paths;
 pub mod pins;
+mod policy;
+mod rotation;
 mod run;
 mod secrets;
 mod status;
+mod uninstall;
 
 pub use paths::{AgentPaths, AgentPathsError, read_object};
+pub use rotation::{RotationError, rotate_key};
 pub use run::{AgentError, RunOptions, run};
-pub use secrets::IdentitySecretError;

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::error::ErrorKind;
@@ -39,8 +40,19 @@ struct AgentCli {
 enum AgentCommand {
     /// Tag the connections of this node's pods and guard its private functions
     ///
-    /// Where a bpffs is mounted, the programs stay attached after the agent ends.
+    /// Where a bpffs is mounted, the programs stay attached after the agent ends, unless it is uninstalled.
     Run(Box<RunArguments>),
+    /// Replace the key that signs tags on all nodes, without rejecting any caller
+    ///
+    /// Updates the agents' Secret three times. If it is interrupted, run it again.
+    RotateKey {
+        /// Namespace of the agents
+        #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
+        namespace: String,
+        /// Seconds in which all agents must receive an update; a broken watch is noticed within 100
+        #[arg(long, default_value_t = 120)]
+        step_seconds: u32,
+    },
     /// Thaw frozen pods when the agent ends
     ///
     /// Runs beside the agent, with the same mounts. The agent freezes no pod without it.
@@ -97,6 +109,7 @@ fn main() -> ExitCode {
     let result = match arguments.command {
         AgentCommand::Check { json } => return check(json),
         AgentCommand::Run(options) => run(*options),
+        AgentCommand::RotateKey { namespace, step_seconds } => rotate_key(&namespace, step_seconds),
         AgentCommand::Watchdog { dir, cgroup } => watchdog(&dir, cgroup),
         AgentCommand::Verify { programs, freezing } => verify(programs.as_deref(), freezing),
         AgentCommand::Detach { pins } => detach(pins.as_deref()),
@@ -124,13 +137,21 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 
 fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
     log::start(&Log { filter: log, format: LogFormat::Json, no_color: true }, false)?;
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")?;
-    runtime.block_on(async {
+    runtime()?.block_on(async {
         let termination = Termination::listen().context("cannot listen for signals")?;
-        slimfaas_agent::run(options, termination).await.map_err(anyhow::Error::from)
+        Box::pin(slimfaas_agent::run(options, termination)).await.map_err(anyhow::Error::from)
     })?;
     Ok(String::new())
+}
+
+fn rotate_key(namespace: &str, step_seconds: u32) -> anyhow::Result<String> {
+    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true }, false)?;
+    runtime()?.block_on(slimfaas_agent::rotate_key(namespace, Duration::from_secs(step_seconds.into())))?;
+    Ok("rotated the tag key\n".to_owned())
+}
+
+fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")
 }
 
 fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {

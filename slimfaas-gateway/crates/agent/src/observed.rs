@@ -1,14 +1,21 @@
-//! The state that the agent has observed from the API server, the gateways, the Secret and the node, and the map
-//! contents that follow from it. Pure.
+//! The state that the agent has observed from the API server and the node. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use slimfaas_ebpf::contract::{GuardEntry, GuardKey, Identity, TagKeys};
-use slimfaas_model::identity::table::IdentityPolicy;
+use slimfaas_cluster::kube::node::objects::{AgentSecret, AgentWatch, Installation, NodeChange, NodePod};
+use slimfaas_ebpf::contract::{GuardFlags, IdentityEntry, KNOWN_MAX};
+use slimfaas_ebpf::identity::{entry_of, namespace_digest};
+use slimfaas_runtime::clock::Instant;
 
+use super::authority::AuthorityCache;
 use super::desired::MapContents;
+use super::secrets::ObservedSecret;
+use super::uninstall::OwnObjects;
+
+/// Maximum number of cached pods, so that their workloads always fit the kernel's map. Tests reach it sooner.
+pub(crate) const PODS_MAX: usize = if cfg!(test) { 64 } else { KNOWN_MAX as usize };
 
 /// The inode number of a cgroup directory; never reused.
 pub(crate) type CgroupId = u64;
@@ -17,7 +24,7 @@ pub(crate) type CgroupId = u64;
 pub(crate) struct FoundCgroups {
     pub(crate) root: CgroupId,
     /// The parents of all pods of a kubelet.
-    pub(crate) parents: BTreeSet<CgroupId>,
+    pub(crate) parents: BTreeMap<CgroupId, PathBuf>,
     pub(crate) pods: BTreeMap<Arc<str>, PodCgroup>,
 }
 
@@ -27,215 +34,179 @@ pub(crate) struct PodCgroup {
     pub(crate) path: PathBuf,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(crate) struct ObservedState {
-    pods: BTreeMap<Arc<str>, Identity>,
-    /// The API server has listed all pods of the node.
-    listed: bool,
-    found: FoundCgroups,
-    policy: Option<IdentityPolicy>,
-    keys: TagKeys,
+    node: Arc<str>,
+    /// The pods of all nodes by UID, with the digests of their workloads.
+    pods: BTreeMap<Arc<str>, (Box<NodePod>, IdentityEntry)>,
+    pods_per_namespace: BTreeMap<Arc<str>, usize>,
+    /// UIDs of this node's pods.
+    local: BTreeSet<Arc<str>>,
+    /// Deleted pods whose cgroups still exist. After a forced deletion, processes keep running and stay guarded.
+    deleted: BTreeSet<Arc<str>>,
+    listed: BTreeSet<AgentWatch>,
+    /// The watch of pods has failed, and has delivered nothing since.
+    pub(crate) is_stale: bool,
+    /// Number of pods that were dropped because the cache was full.
+    pub(crate) evicted: u64,
+    pub(crate) is_kernel_log_enabled: bool,
+    pub(crate) found: FoundCgroups,
+    pub(crate) authority: AuthorityCache,
+    pub(crate) secret: ObservedSecret,
+    pub(crate) own: OwnObjects,
 }
 
 impl ObservedState {
-    pub(crate) fn put_pod(&mut self, uid: Arc<str>, identity: Identity) {
-        self.pods.insert(uid, identity);
+    pub(crate) fn new(node: &str) -> Self {
+        Self { node: node.into(), ..Self::default() }
     }
 
-    pub(crate) fn remove_pod(&mut self, uid: &str) {
-        self.pods.remove(uid);
+    /// Applies a watch event, and returns whether the policy may have changed.
+    pub(crate) fn apply(&mut self, change: NodeChange) -> bool {
+        self.is_stale &= !matches!(change, NodeChange::Pod(_) | NodeChange::Listed(AgentWatch::Pods));
+        match change {
+            NodeChange::Pod(pod) => return self.put_pod(pod),
+            NodeChange::Installation(uid, installation) => self.authority.put(uid, installation),
+            NodeChange::Secret(uid, secret) => self.secret.put(uid, secret),
+            NodeChange::Own { watch, uid, enables_log } => {
+                self.own.put(watch, uid);
+                if watch == AgentWatch::DaemonSet {
+                    self.is_kernel_log_enabled = enables_log;
+                }
+            }
+            NodeChange::Gone(AgentWatch::Pods, uid) => match self.pods.get_mut(&uid) {
+                Some((pod, _)) if self.found.pods.contains_key(&uid) => {
+                    (pod.is_ready, pod.address, pod.freezable) = (false, None, None);
+                    self.deleted.insert(uid);
+                }
+                _ => self.remove_pod(&uid),
+            },
+            NodeChange::Gone(AgentWatch::Installations, uid) => self.authority.remove(&uid),
+            NodeChange::Gone(AgentWatch::Secret, uid) => self.secret.remove(&uid),
+            NodeChange::Gone(watch, uid) => self.own.remove(watch, &uid),
+            NodeChange::Listed(watch) => _ = self.listed.insert(watch),
+            NodeChange::Failed(watch, _) => self.is_stale |= watch == AgentWatch::Pods,
+        }
+        true
     }
 
-    /// Returns the cgroup of the pod with this UID.
-    pub(crate) fn cgroup(&self, uid: &str) -> Option<&PodCgroup> {
-        self.found.pods.get(uid)
+    fn put_pod(&mut self, pod: Box<NodePod>) -> bool {
+        if self.pods.get(&pod.uid).is_some_and(|(known, _)| *known == pod) {
+            return false;
+        }
+        self.remove_pod(&pod.uid);
+        if self.pods.len() >= PODS_MAX {
+            self.evict();
+        }
+        if pod.node == self.node {
+            self.local.insert(Arc::clone(&pod.uid));
+        }
+        *self.pods_per_namespace.entry(Arc::clone(&pod.owner.namespace)).or_default() += 1;
+        let entry = entry_of(&pod.owner.namespace, &pod.owner.kind, &pod.owner.name);
+        self.pods.insert(Arc::clone(&pod.uid), (pod, entry));
+        true
     }
 
-    pub(crate) fn set_listed(&mut self) {
-        self.listed = true;
+    /// Drops a pod of the largest namespace that does not run here, so that a tenant can only displace its own pods.
+    fn evict(&mut self) {
+        let largest = self.pods_per_namespace.iter().max_by_key(|(_, count)| **count).map(|(name, _)| name);
+        let victim = self
+            .pods()
+            .find(|(pod, _)| Some(&pod.owner.namespace) == largest && !self.found.pods.contains_key(&pod.uid))
+            .map(|(pod, _)| Arc::clone(&pod.uid));
+        if let Some(uid) = victim {
+            self.remove_pod(&uid);
+            self.evicted += 1;
+        }
+    }
+
+    fn remove_pod(&mut self, uid: &str) {
+        self.local.remove(uid);
+        self.deleted.remove(uid);
+        let Some((pod, _)) = self.pods.remove(uid) else { return };
+        match self.pods_per_namespace.get_mut(&pod.owner.namespace) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.pods_per_namespace.remove(&pod.owner.namespace),
+        }
     }
 
     /// Stores the result of a cgroup scan, and returns whether it changed.
     pub(crate) fn set_found(&mut self, found: FoundCgroups) -> bool {
-        let changed = self.found != found;
-        self.found = found;
-        changed
+        let ended: Vec<_> = self.deleted.extract_if(.., |uid| !found.pods.contains_key(uid)).collect();
+        ended.iter().for_each(|uid| self.remove_pod(uid));
+        std::mem::replace(&mut self.found, found) != self.found
     }
 
-    pub(crate) fn set_policy(&mut self, policy: IdentityPolicy) {
-        self.policy = Some(policy);
-    }
-
-    /// Stores the tag keys, and returns whether they changed.
-    pub(crate) fn set_keys(&mut self, keys: TagKeys) -> bool {
-        let generation = self.keys.generation;
-        let changed = keys != TagKeys { generation: keys.generation, ..self.keys };
-        if changed {
-            self.keys = TagKeys { generation: generation.wrapping_add(1), ..keys };
+    /// Schedules the access reviews that the current pods and installations need, once both are listed.
+    pub(crate) fn track_authority(&mut self, held: &MapContents, now: Instant) {
+        if !self.has_listed([AgentWatch::Pods, AgentWatch::Installations]) {
+            return;
         }
-        changed
+        let mut needed = BTreeMap::<Arc<str>, bool>::new();
+        for (pod, _) in self.pods().filter(|(pod, _)| pod.is_function) {
+            *needed.entry(Arc::clone(&pod.owner.namespace)).or_default() |= pod.node == self.node;
+        }
+        let is_guarded = |namespace: &str| {
+            let digest = namespace_digest(namespace);
+            held.guards.values().any(|guard| guard.namespace == digest && !guard.flags.has(GuardFlags::OPEN))
+        };
+        self.authority.track(&needed, is_guarded, now);
+    }
+
+    /// Returns the Secret to write if it is missing or invalid, unless the agents are being uninstalled.
+    pub(crate) fn secret_to_write(&self, random: fn() -> u128) -> Option<AgentSecret> {
+        if !self.has_listed([AgentWatch::Secret, AgentWatch::ServiceAccount]) || self.own.is_any_deleted() {
+            return None;
+        }
+        self.secret.repair(self.own.uid(AgentWatch::ServiceAccount), random)
+    }
+
+    fn has_listed(&self, watches: [AgentWatch; 2]) -> bool {
+        watches.iter().all(|watch| self.listed.contains(watch))
+    }
+
+    /// Returns the pods of all nodes, with the digests of their workloads.
+    pub(crate) fn pods(&self) -> impl Iterator<Item = (&NodePod, IdentityEntry)> {
+        self.pods.values().map(|(pod, entry)| (&**pod, *entry))
+    }
+
+    /// Returns the pods of this node, with their cgroups once these exist.
+    pub(crate) fn local_pods(&self) -> impl Iterator<Item = (&NodePod, Option<&PodCgroup>)> {
+        self.local.iter().filter_map(|uid| Some((&*self.pods.get(uid)?.0, self.found.pods.get(uid))))
+    }
+
+    /// Returns the installation of a gateway. A function that shares the gateways' ServiceAccount is not one of them.
+    pub(crate) fn installation_of(&self, pod: &NodePod) -> Option<Installation> {
+        let account =
+            Installation { namespace: Arc::clone(&pod.owner.namespace), name: Arc::clone(&pod.service_account) };
+        (!pod.is_function && self.authority.installations().contains_key(&account)).then_some(account)
+    }
+
+    /// Returns the parent cgroups of this node's pods. Others belong to nodes that share the kernel.
+    pub(crate) fn own_parents(&self) -> BTreeMap<CgroupId, PathBuf> {
+        let mut parents = self.found.parents.clone();
+        if parents.len() > 1 {
+            parents.retain(|_, parent| {
+                self.local_pods().filter_map(|(_, cgroup)| cgroup).any(|cgroup| cgroup.path.starts_with(&*parent))
+            });
+        }
+        parents
     }
 
     /// Counts the pods whose cgroup was not found: it is about to be created, or the pod runs under another kernel.
     pub(crate) fn awaited(&self) -> usize {
-        self.pods.keys().filter(|uid| !self.found.pods.contains_key(*uid)).count()
+        self.local_pods().filter(|(pod, cgroup)| cgroup.is_none() && pod.mirror_of.is_none()).count()
     }
 
-    /// Describes the inputs that the agent is still waiting for.
+    /// Describes the inputs that a complete policy still lacks.
     pub(crate) fn pending(&self) -> Vec<&'static str> {
-        let missing = [
-            (!self.listed, "the node's pods from the API server"),
-            (self.found.parents.is_empty(), "the cgroup of the kubelet's pods"),
-            (self.policy.is_none(), "the policy from a gateway"),
-            (self.keys.present & TagKeys::HAS_CURRENT == 0, "the tag keys"),
+        let inputs = [
+            (self.listed.contains(&AgentWatch::Pods), "the list of pods"),
+            (self.listed.contains(&AgentWatch::Installations), "the list of the gateways' ServiceAccounts"),
+            (self.authority.is_settled(), "SubjectAccessReviews"),
+            (self.secret.keyring.is_some(), "the Secret slimfaas-agent"),
+            (!self.found.parents.is_empty(), "the cgroup of the kubelet's pods"),
         ];
-        missing.into_iter().filter(|(is_missing, _)| *is_missing).map(|(_, what)| what).collect()
-    }
-
-    /// The map contents to aim for. Where nothing is known yet, the contents that an earlier agent left are kept.
-    pub(crate) fn desired(&self, held: &MapContents) -> MapContents {
-        let cgroups = self.cgroups(held);
-        let mut desired = MapContents { cgroups, ..held.clone() };
-        if self.keys.present != 0 {
-            desired.keys = self.keys;
-        }
-        match &self.policy {
-            Some(policy) => {
-                desired.known = policy.known.clone();
-                desired.exclusions = policy.exclusions.clone();
-                desired.guards = guards(policy, &desired.cgroups);
-            }
-            None => desired.guards.retain(|key, _| desired.cgroups.contains_key(&key.cgroup)),
-        }
-        desired
-    }
-
-    pub(crate) fn guarded(&self, held: &MapContents) -> BTreeMap<CgroupId, PathBuf> {
-        let guarded: BTreeSet<CgroupId> = held.guards.keys().map(|key| key.cgroup).collect();
-        let pods = self.found.pods.values().filter(|pod| guarded.contains(&pod.id));
-        pods.map(|pod| (pod.id, pod.path.clone())).collect()
-    }
-
-    /// The root gets the node's identity only once the parents of pods are known; before, pods could pass for the node.
-    fn cgroups(&self, held: &MapContents) -> BTreeMap<CgroupId, Identity> {
-        let mut cgroups = BTreeMap::new();
-        if !self.found.parents.is_empty() {
-            cgroups.insert(self.found.root, Identity::NODE);
-        }
-        cgroups.extend(self.found.parents.iter().map(|parent| (*parent, Identity::NONE)));
-        let present: BTreeSet<&CgroupId> = self.found.pods.values().map(|pod| &pod.id).collect();
-        if !self.listed {
-            cgroups.extend(held.cgroups.iter().filter(|(cgroup, _)| present.contains(cgroup)));
-        }
-        for (uid, identity) in &self.pods {
-            cgroups.extend(self.found.pods.get(uid).map(|pod| (pod.id, *identity)));
-        }
-        cgroups
-    }
-}
-
-fn guards(policy: &IdentityPolicy, cgroups: &BTreeMap<CgroupId, Identity>) -> BTreeMap<GuardKey, GuardEntry> {
-    let mut guards = BTreeMap::new();
-    for (cgroup, function) in cgroups {
-        let Some(entry) = policy.known.get(function) else { continue };
-        let all_ports = (*function, 0)..=(*function, u16::MAX);
-        for ((_, port), flags) in policy.guarded.range(all_ports) {
-            let key = GuardKey { cgroup: *cgroup, port: *port, reserved_a: 0, reserved_b: 0 };
-            guards.insert(key, GuardEntry { function: *function, namespace: entry.namespace, flags: *flags });
-        }
-    }
-    guards
-}
-
-#[cfg(test)]
-mod tests {
-    use slimfaas_ebpf::contract::{GuardFlags, IdentityEntry, IdentityFlags, Key, NamespaceId};
-
-    use super::*;
-
-    const ORDERS: Identity = Identity(50);
-    const ENTRY: IdentityEntry = IdentityEntry { namespace: NamespaceId(7), flags: IdentityFlags(0) };
-
-    fn found(pods: &[(&str, CgroupId)]) -> FoundCgroups {
-        let pod =
-            |(uid, id): &(&str, CgroupId)| ((*uid).into(), PodCgroup { id: *id, path: format!("pods/{uid}").into() });
-        let pods = pods.iter().map(pod).collect();
-        FoundCgroups { root: 1, parents: [2].into(), pods }
-    }
-
-    fn policy() -> IdentityPolicy {
-        IdentityPolicy {
-            known: [(ORDERS, ENTRY)].into(),
-            guarded: [((ORDERS, 8080), GuardFlags(0)), ((Identity(51), 80), GuardFlags(0))].into(),
-            ..IdentityPolicy::default()
-        }
-    }
-
-    fn keys(k0: u64) -> TagKeys {
-        TagKeys { current: Key { k0, k1: 0 }, present: TagKeys::HAS_CURRENT, ..TagKeys::default() }
-    }
-
-    #[test]
-    fn keeps_the_maps_of_an_earlier_agent_until_more_is_known() {
-        let guard = GuardEntry { function: ORDERS, namespace: NamespaceId(7), flags: GuardFlags(0) };
-        let key = |cgroup| GuardKey { cgroup, port: 8080, reserved_a: 0, reserved_b: 0 };
-        let held = MapContents {
-            cgroups: [(1, Identity::NODE), (2, Identity::NONE), (10, ORDERS), (11, ORDERS)].into(),
-            known: [(ORDERS, ENTRY)].into(),
-            guards: [(key(10), guard), (key(11), guard)].into(),
-            keys: keys(1),
-            ..MapContents::default()
-        };
-        let mut observed = ObservedState::default();
-        observed.set_found(found(&[("a", 10)]));
-        // The pod with cgroup 11 ended while no agent was running.
-        let mut expected = held.clone();
-        expected.cgroups.remove(&11);
-        expected.guards.remove(&key(11));
-        assert_eq!(observed.desired(&held), expected);
-        assert_eq!(
-            observed.pending(),
-            ["the node's pods from the API server", "the policy from a gateway", "the tag keys"]
-        );
-        // Once all pods are listed, unknown ones have no identity.
-        observed.set_listed();
-        assert_eq!(observed.desired(&held).cgroups, [(1, Identity::NODE), (2, Identity::NONE)].into());
-    }
-
-    #[test]
-    fn pod_gets_its_identity_and_guards_with_its_cgroup() {
-        let mut observed = ObservedState::default();
-        observed.set_listed();
-        observed.set_policy(policy());
-        assert!(observed.set_keys(keys(1)));
-        observed.put_pod("a".into(), ORDERS);
-        // Until the parents of pods are known, no process has the node's identity.
-        assert_eq!(observed.desired(&MapContents::default()).cgroups, BTreeMap::new());
-        observed.set_found(found(&[]));
-        assert_eq!(observed.awaited(), 1);
-        assert!(observed.desired(&MapContents::default()).guards.is_empty());
-        observed.set_found(found(&[("a", 10), ("unknown", 12)]));
-        assert_eq!(observed.awaited(), 0);
-        assert!(observed.pending().is_empty());
-        let desired = observed.desired(&MapContents::default());
-        assert_eq!(desired.cgroups, [(1, Identity::NODE), (2, Identity::NONE), (10, ORDERS)].into());
-        let key = GuardKey { cgroup: 10, port: 8080, reserved_a: 0, reserved_b: 0 };
-        let guard = GuardEntry { function: ORDERS, namespace: NamespaceId(7), flags: GuardFlags(0) };
-        assert_eq!(desired.guards, [(key, guard)].into());
-        assert_eq!(observed.guarded(&desired), [(10, "pods/a".into())].into());
-        assert_eq!(desired.known, policy().known);
-        observed.remove_pod("a");
-        let desired = observed.desired(&desired);
-        assert_eq!(desired.cgroups, [(1, Identity::NODE), (2, Identity::NONE)].into());
-        assert!(desired.guards.is_empty());
-    }
-
-    #[test]
-    fn each_change_of_keys_gets_a_new_generation() {
-        let mut observed = ObservedState::default();
-        assert!(observed.set_keys(keys(1)));
-        assert!(!observed.set_keys(keys(1)));
-        assert!(observed.set_keys(keys(2)));
-        assert_eq!(observed.desired(&MapContents::default()).keys, TagKeys { generation: 2, ..keys(2) });
+        inputs.into_iter().filter(|(is_present, _)| !is_present).map(|(_, what)| what).collect()
     }
 }

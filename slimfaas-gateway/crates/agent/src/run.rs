@@ -1,49 +1,45 @@
-//! The agent's main loop: observes the node and reconciles the BPF maps.
+//! The agent's main loop: observes the cluster and the node, and reconciles the BPF maps.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{Stream, StreamExt};
+use futures::stream::StreamExt;
 use parking_lot::Mutex;
 use slimfaas_cluster::kube::ConnectError;
-use slimfaas_cluster::kube::node::{self, NodeChange, NodePod};
-use slimfaas_ebpf::contract::Key;
-use slimfaas_ebpf::identity::identity_of;
-use slimfaas_model::identity::table::IdentityPolicy;
-use slimfaas_peer::key::KeySource;
-use slimfaas_peer::{BindError, PeerConnector};
+use slimfaas_cluster::kube::node::objects::{AGENT_NAME, AgentWatch, NodeChange};
+use slimfaas_cluster::kube::node::{NodeApi, NodeApiError};
+use slimfaas_ebpf::contract::GuardFlags;
+use slimfaas_model::visibility::CallerSelector;
 use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::drain;
 use slimfaas_runtime::signal::Termination;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::cgroups;
+use super::authority::ReviewRequest;
 use super::desired::MapContents;
-use super::freezer::{self, Candidates, FreezeCandidate, FreezeOptions, Freezer};
-use super::gateways::PolicyClient;
-use super::kernel::{Kernel, KernelError, LoadOptions};
+use super::freezer::{FreezeCandidate, FreezeOptions, Freezer};
+use super::gateways::GatewayLink;
+use super::kernel::{Kernel, KernelDenial, KernelError, LoadOptions};
 use super::observed::ObservedState;
 use super::paths::{AgentPaths, AgentPathsError, read_object};
-use super::pins::Pins;
-use super::secrets::{self, IdentitySecretError};
+use super::pins::{Pins, PinsError};
+use super::policy::{self, NodePolicy, PolicySettings};
+use super::rotation::random_key;
 use super::status::{self, AgentStatus};
+use super::{cgroups, denials};
 
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect anywhere, since a
 /// process without a known cgroup has no identity.
 const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
 /// Default period of cgroup scans, and of metric updates.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
-/// Time after a pod event for which the short scan period applies: a pod's cgroup may never appear.
+/// Time after an event of a local pod for which the short scan period applies: a pod's cgroup may never appear.
 const FAST_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Poll interval for the tag keys. Kubernetes takes about a minute to update a mounted Secret.
-const KEYS_PERIOD: Duration = Duration::from_secs(5);
-/// Maximum number of pod events that are applied together.
+/// Pause after writing the Secret, in which the watch reports the result.
+const SECRET_PAUSE: Duration = Duration::from_secs(2);
+/// Maximum number of watch events that are applied together.
 const BATCH: usize = 512;
 
 /// The command line of `slimfaas-agent run`.
@@ -55,18 +51,15 @@ pub struct RunOptions {
     /// This node's name in Kubernetes
     #[arg(long, env = "SLIMFAAS_NODE_NAME")]
     node: String,
-    /// This agent's name on the peer port, usually that of its pod
-    #[arg(long, env = "HOSTNAME", default_value = "slimfaas-agent")]
-    name: String,
-    /// Directory of the identity Secret: salt and current, and next and previous during a rotation
-    #[arg(long, env = "SLIMFAAS_IDENTITY_SECRETS", default_value = "/etc/slimfaas/identity")]
-    secrets: PathBuf,
-    /// File with the peer key
-    #[arg(long, env = "SLIMFAAS_PEER_KEY_FILE", default_value = "/etc/slimfaas/peer/key")]
-    peer_key: PathBuf,
-    /// Host and port of the gateways' peer port
-    #[arg(long, env = "SLIMFAAS_GATEWAYS", default_value = "slimfaas-peers:3262")]
-    gateways: String,
+    /// Namespace of the agents, which holds their Secret
+    #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
+    namespace: String,
+    /// Callers that may scrape all guarded pods: comma-separated `namespace` or `namespace/workload`
+    #[arg(long, env = "SLIMFAAS_MONITORING_CALLERS", default_value = "monitoring", value_parser = parse_callers)]
+    monitoring_callers: Box<[CallerSelector]>,
+    /// Seconds without a working agent for which new pods stay closed until they are classified; 0 leaves them open
+    #[arg(long, env = "SLIMFAAS_HOLD_SECONDS", default_value_t = 300)]
+    hold_seconds: u32,
     /// Address of /health, /ready and /metrics
     #[arg(long, env = "SLIMFAAS_AGENT_LISTEN", default_value = "0.0.0.0:3263")]
     listen: SocketAddr,
@@ -80,7 +73,12 @@ pub struct RunOptions {
     freezing: FreezeOptions,
 }
 
-/// The agent could not start.
+fn parse_callers(text: &str) -> Result<Box<[CallerSelector]>, &'static str> {
+    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    entries.map(|entry| CallerSelector::parse(entry).ok_or("expected `namespace` or `namespace/workload`")).collect()
+}
+
+/// The agent could not start, or could not clean up.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// The node lacks a requirement, or the eBPF object is missing.
@@ -89,12 +87,9 @@ pub enum AgentError {
     /// The eBPF programs could not be loaded or attached.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// The identity Secret is unreadable or invalid.
-    #[error(transparent)]
-    Secret(#[from] IdentitySecretError),
-    /// The client for the peer port could not be set up.
-    #[error(transparent)]
-    Peers(#[from] BindError),
+    /// The programs could not be detached during an uninstall.
+    #[error("failed to uninstall; run `slimfaas-agent detach` on this node")]
+    Detach(#[from] PinsError),
     /// The Kubernetes client could not be configured.
     #[error(transparent)]
     Kubernetes(#[from] ConnectError),
@@ -119,242 +114,304 @@ pub enum AgentError {
     },
 }
 
-/// Runs until termination is requested. Pinned programs stay attached after that.
+/// Runs until termination is requested. Pinned programs stay attached after that, unless the agents are uninstalled.
 ///
 /// # Errors
-/// Fails if a step of the startup fails. Later failures are logged and retried.
-pub async fn run(options: RunOptions, mut termination: Termination) -> Result<(), AgentError> {
-    let mut agent = Agent::start(&options).await?;
-    let connector = PeerConnector::new(options.name.as_str().into(), KeySource::File(options.peer_key.clone()))?;
-    let gateways = PolicyClient { address: options.gateways.clone(), client: connector.client() };
+/// Fails if a step of the startup fails, or the programs cannot be attached or detached. Other failures are logged and
+/// retried.
+pub async fn run(options: RunOptions, termination: Termination) -> Result<(), AgentError> {
+    let api = NodeApi::connect(&options.namespace).await?;
+    let mut agent = Agent::load(&options)?;
+    agent.scan_cgroups().await?;
+    agent.publish_status();
     let listener =
         status::bind(options.listen).map_err(|source| AgentError::Listen { address: options.listen, source })?;
-    let channels = agent.start_freezer(&options.freezing)?;
-    let pods = node::follow(&options.node).await?;
-    let (policy_sender, policies) = watch::channel(None);
-    let (end, ending) = drain::channel();
     let mut tasks = JoinSet::new();
-    if let Some(channels) = channels {
-        tasks.spawn(freezer::report_to_gateways(options.gateways.clone(), connector.client(), channels));
-    }
-    tasks.spawn(connector.run(watch::channel(Arc::from([])).1, ending));
-    tasks.spawn(gateways.follow(policy_sender));
     tasks.spawn(status::serve(listener, Arc::clone(&agent.status)));
-    tracing::info!(node = options.node, pinned = agent.is_pinned, "enforcing identity");
-    tokio::select! {
-        biased; // termination first
-        signal = termination.wait() => tracing::info!(signal, "shutting down; pinned programs stay attached"),
-        () = agent.follow(Box::pin(pods), policies) => {}
+    agent.follow(&api, &options.node, termination).await?;
+    if !agent.observed.own.is_uninstalled() {
+        tracing::info!("shutting down; pinned programs stay attached");
+        return Ok(());
     }
-    drop(end);
+    agent.link.leave().await;
+    let pins = agent.pins.take();
+    // Thaws all pods, and closes the links that are not pinned.
+    drop(agent);
+    pins.as_ref().map(Pins::detach).transpose()?;
+    tracing::info!("uninstalled; detached all programs");
     Ok(())
 }
 
 struct Agent {
-    kernel: Kernel,
-    /// The contents of the kernel's maps.
-    held: MapContents,
-    observed: ObservedState,
-    /// Pods whose owners want them frozen when they are not in use.
-    freezable: BTreeMap<Arc<str>, NodePod>,
     freezer: Option<Freezer>,
+    link: GatewayLink,
+    kernel: Kernel,
+    pins: Option<Pins>,
     root: PathBuf,
-    salt: Key,
-    secrets: PathBuf,
-    keys_read: Instant,
+    settings: PolicySettings,
+    /// The value of `--hold-seconds`.
+    hold: Duration,
+    observed: ObservedState,
+    /// The policy that the kernel holds.
+    held: NodePolicy,
+    /// The last reading of the kernel's denials.
+    denials: Vec<KernelDenial>,
     status: Arc<Mutex<AgentStatus>>,
-    is_pinned: bool,
-    refused: u64,
-    /// The last update failed and is due again.
+    /// This process has attached its programs. Before that, those of an earlier agent enforce its last policy.
+    is_attached: bool,
+    /// The observed state has changed since the last successful update of the maps.
     is_behind: bool,
-    shown: Instant,
+    refused: u64,
+    fast_scan_until: Instant,
 }
 
 impl Agent {
-    /// Loads and attaches the programs; they start with the maps of an earlier agent, if there was one.
-    async fn start(options: &RunOptions) -> Result<Self, AgentError> {
+    /// Loads the programs with the maps of an earlier agent, if there was one.
+    fn load(options: &RunOptions) -> Result<Self, AgentError> {
         let paths = AgentPaths::find()?;
         let object = read_object(options.programs.as_deref())?;
-        let salt = secrets::read_salt(&options.secrets)?;
         let pins = options.pins.as_deref().map(Pins::new).or(paths.pins);
-        let is_pinned = pins.is_some();
-        if !is_pinned {
+        if pins.is_none() {
             tracing::warn!("no writable bpffs is mounted; enforcement will end with this process");
         }
-        let kernel =
-            Kernel::load(LoadOptions { object: &object, pins, freezing: options.freezing.watchdog.is_some() })?;
-        let held = kernel.read()?;
         let root = options.cgroup.clone().unwrap_or(paths.cgroups);
-        let mut agent = Self {
-            held,
-            observed: ObservedState::default(),
-            freezable: BTreeMap::new(),
-            freezer: None,
+        let watchdog = options.freezing.watchdog.as_ref();
+        let mut kernel =
+            Kernel::load(LoadOptions { object: &object, pins: pins.clone(), freezing: watchdog.is_some() })?;
+        // Without a watchdog, nothing would thaw the pods if the agent failed.
+        let freezer = watchdog.map(|dir| {
+            Freezer::start(root.clone(), dir, &options.freezing, kernel.take_arrivals()?).map_err(AgentError::Freezer)
+        });
+        let (freezer, channels) = freezer.transpose()?.unzip();
+        Ok(Self {
+            freezer,
+            link: GatewayLink::start(options.node.clone(), channels),
+            pins,
             root,
-            salt,
-            secrets: options.secrets.clone(),
-            keys_read: clock::now(),
+            settings: PolicySettings {
+                namespace: options.namespace.clone(),
+                monitors: options.monitoring_callers.to_vec(),
+            },
+            hold: Duration::from_secs(options.hold_seconds.into()),
+            observed: ObservedState::new(&options.node),
+            held: NodePolicy { maps: kernel.read()?, ..NodePolicy::default() },
+            denials: kernel.denials()?,
             status: Arc::default(),
-            is_pinned,
+            is_attached: false,
+            is_behind: true,
             refused: 0,
-            is_behind: false,
-            shown: clock::now(),
+            fast_scan_until: clock::now(),
             kernel,
-        };
-        agent.observed.set_keys(secrets::read_keys(&agent.secrets)?);
-        agent.scan_cgroups().await?;
-        agent.reconcile();
-        agent.kernel.attach(&agent.root, &agent.observed.guarded(&agent.held))?;
-        Ok(agent)
+        })
     }
 
-    /// Starts the freezer. Returns `None` without a watchdog, since nothing would thaw the pods if the agent failed.
-    fn start_freezer(&mut self, options: &FreezeOptions) -> Result<Option<freezer::FreezerChannels>, AgentError> {
-        let Some(dir) = &options.watchdog else { return Ok(None) };
-        let arrivals = self.kernel.take_arrivals()?;
-        let started = Freezer::start(self.root.clone(), dir, options, arrivals);
-        let (freezer, channels) = started.map_err(AgentError::Freezer)?;
-        self.freezer = Some(freezer);
-        Ok(Some(channels))
-    }
-
-    fn follow_freezable(&self) {
-        let Some(freezer) = &self.freezer else { return };
-        let candidate = |(uid, pod): (&Arc<str>, &NodePod)| {
-            let cgroup = self.observed.cgroup(uid)?.clone();
-            Some((Arc::clone(uid), FreezeCandidate { pod: pod.clone(), cgroup }))
-        };
-        freezer.follow(self.freezable.iter().filter_map(candidate).collect::<Candidates>());
-    }
-
-    async fn follow(
-        &mut self,
-        pods: Pin<Box<dyn Stream<Item = NodeChange> + Send>>,
-        mut policies: watch::Receiver<Option<Arc<IdentityPolicy>>>,
-    ) {
-        let mut pods = pods.ready_chunks(BATCH);
-        let mut fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
+    /// Reconciles until termination was requested and its cause is known. Requests to the API server run in tasks,
+    /// because a new pod must be identified before its first connection.
+    async fn follow(&mut self, api: &NodeApi, node: &str, mut termination: Termination) -> Result<(), AgentError> {
+        let mut changes = api.follow(node).ready_chunks(BATCH);
+        let (mut reviews, mut secret_writes) = (JoinSet::new(), JoinSet::new());
+        let (mut scanned_at, mut reported_at) = (clock::now(), clock::now());
+        let mut signaled_at: Option<Instant> = None;
         loop {
-            let is_fast_scan = self.observed.awaited() > 0 && clock::now() < fast_scan_until;
-            let period = if is_fast_scan { FAST_SCAN_PERIOD } else { SCAN_PERIOD };
-            let has_event = tokio::select! {
-                biased; // the policy may revoke access
-                Ok(()) = policies.changed() => {
-                    let policy = policies.borrow_and_update().clone();
-                    policy.into_iter().for_each(|policy| self.observed.set_policy(IdentityPolicy::clone(&policy)));
-                    true
+            let review_at = self.start_review(api, &mut reviews);
+            self.repair_secret(api, &mut secret_writes);
+            tokio::select! {
+                biased; // termination first, and timers only after all events
+                _signal = termination.wait(), if signaled_at.is_none() => signaled_at = Some(clock::now()),
+                Some(Ok((request, is_allowed))) = reviews.join_next() => {
+                    self.is_behind |= self.observed.authority.record(&request, is_allowed, clock::now());
                 }
-                Some(changes) = pods.next() => {
-                    changes.into_iter().for_each(|change| self.observe(change));
-                    fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT;
-                    true
-                }
-                () = tokio::time::sleep(period) => false,
-            };
-            let has_new_cgroups = self.scan_cgroups().await.unwrap_or_else(|error| {
-                tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
-                false
-            });
-            let has_new_keys = self.read_keys();
-            if has_event || has_new_cgroups || has_new_keys || self.is_behind {
-                self.reconcile();
-                self.follow_freezable();
+                Some(_ended) = secret_writes.join_next() => {}
+                Some(batch) = changes.next() => batch.into_iter().for_each(|change| self.observe(change, node)),
+                () = clock::until(review_at) => {}
+                () = clock::until(Some(scanned_at + self.scan_period())) => {}
             }
-            self.kernel.print_log();
-            if clock::now().saturating_duration_since(self.shown) >= SCAN_PERIOD {
+            let now = clock::now();
+            if signaled_at.is_some_and(|at| self.observed.own.may_exit(now - at)) {
+                return Ok(());
+            }
+            if now >= scanned_at + self.scan_period() {
+                if let Err(error) = self.scan_cgroups().await {
+                    tracing::warn!(%error, "failed to scan cgroups; new pods have no identity yet");
+                }
+                scanned_at = clock::now();
+            }
+            if self.is_behind {
+                self.reconcile()?;
+            }
+            if now >= reported_at + SCAN_PERIOD {
+                reported_at = now;
+                if let Err(error) = self.renew_settings().and_then(|()| self.report_denials()) {
+                    tracing::error!(%error, "failed to access BPF maps; will retry");
+                }
                 self.publish_status();
             }
         }
     }
 
-    fn observe(&mut self, change: NodeChange) {
-        match change {
-            NodeChange::Pod(pod) => {
-                let owner = &pod.owner;
-                let identity = identity_of(self.salt, &owner.namespace, &owner.kind, &owner.name);
-                self.observed.put_pod(Arc::clone(&pod.uid), identity);
-                if pod.freezable.is_some() {
-                    self.freezable.insert(Arc::clone(&pod.uid), *pod);
-                } else {
-                    self.freezable.remove(&pod.uid);
-                }
+    fn observe(&mut self, change: NodeChange, node: &str) {
+        match &change {
+            NodeChange::Pod(pod) if *pod.node == *node => self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT,
+            NodeChange::Gone(
+                kind @ (AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace),
+                _,
+            ) => {
+                tracing::info!(?kind, "an object of the agents was deleted; this may be an uninstall");
             }
-            NodeChange::Gone(uid) => {
-                self.observed.remove_pod(&uid);
-                self.freezable.remove(&uid);
+            NodeChange::Failed(watch, error) => {
+                tracing::warn!(?watch, %error, "a watch failed; keeping the last known policy, and will retry");
             }
-            NodeChange::Listed => self.observed.set_listed(),
-            NodeChange::Failed(error) => {
-                tracing::warn!(error, "the watch of this node's pods failed; will retry");
-            }
+            _ => {}
         }
+        self.is_behind |= self.observed.apply(change);
     }
 
-    async fn scan_cgroups(&mut self) -> Result<bool, AgentError> {
+    /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not due yet.
+    fn start_review(&self, api: &NodeApi, running: &mut JoinSet<(ReviewRequest, Option<bool>)>) -> Option<Instant> {
+        if !running.is_empty() {
+            return None;
+        }
+        let now = clock::now();
+        let (at, request) = self.observed.authority.next_review(now)?;
+        if at > now {
+            return Some(at);
+        }
+        let api = api.clone();
+        running.spawn(async move {
+            let result = api.may_scale(&request.installation, &request.namespace).await;
+            if let Err(error) = &result {
+                tracing::warn!(%error, ?request, "failed to review a gateway's access; keeping the last result");
+            }
+            (request, result.ok())
+        });
+        None
+    }
+
+    /// Writes the Secret if it is missing or invalid. One agent succeeds, and all use what the watch reports.
+    fn repair_secret(&self, api: &NodeApi, running: &mut JoinSet<()>) {
+        let Some(secret) = self.observed.secret_to_write(random_key).filter(|_| running.is_empty()) else { return };
+        let api = api.clone();
+        running.spawn(async move {
+            match api.write_secret(&secret).await {
+                Ok(()) => tracing::info!(secret = AGENT_NAME, "wrote the Secret, which was missing or invalid"),
+                Err(NodeApiError::Conflict) => {}
+                Err(error) => tracing::warn!(%error, secret = AGENT_NAME, "failed to write the Secret; will retry"),
+            }
+            tokio::time::sleep(SECRET_PAUSE).await;
+        });
+    }
+
+    fn scan_period(&self) -> Duration {
+        if clock::now() < self.fast_scan_until && self.observed.awaited() > 0 { FAST_SCAN_PERIOD } else { SCAN_PERIOD }
+    }
+
+    async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
         let root = self.root.clone();
         // A full node has hundreds of directories.
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root)).await;
         let found = found.map_err(io::Error::other).flatten();
-        let fail = |source| AgentError::Cgroups { path: self.root.clone(), source };
-        Ok(self.observed.set_found(found.map_err(fail)?))
+        let found = found.map_err(|source| AgentError::Cgroups { path: self.root.clone(), source })?;
+        self.is_behind |= self.observed.set_found(found);
+        Ok(())
     }
 
-    /// Returns whether the keys changed. If the files are invalid, the last keys stay in use.
-    fn read_keys(&mut self) -> bool {
-        let now = clock::now();
-        if now.saturating_duration_since(self.keys_read) < KEYS_PERIOD {
-            return false;
-        }
-        self.keys_read = now;
-        let keys = match secrets::read_keys(&self.secrets) {
-            Ok(keys) => keys,
-            Err(error) => {
-                tracing::warn!(%error, "failed to read the tag keys; keeping the last ones");
-                return false;
-            }
+    /// Updates the maps, and attaches the programs after the first complete update. Only a failure to attach is fatal.
+    fn reconcile(&mut self) -> Result<(), KernelError> {
+        self.observed.track_authority(&self.held.maps, clock::now());
+        let is_complete = self.is_attached || self.observed.pending().is_empty();
+        let planned = is_complete.then(|| NodePolicy::plan(&self.observed, &self.settings, self.held.maps.keys));
+        let Some(planned) = planned.flatten() else {
+            // The API server that this agent is waiting for may be a static pod of this node.
+            let mut maps = self.held.maps.clone();
+            maps.guards.extend(policy::static_pods(&self.observed).map(|cgroup| (cgroup, policy::STATIC_POD)));
+            self.write(maps);
+            return Ok(());
         };
-        let have_changed = self.observed.set_keys(keys);
-        if have_changed {
-            tracing::info!("tag keys changed");
+        for workload in planned.contested.difference(&self.held.contested) {
+            tracing::error!(?workload, "identity collision; the workload counts as external until it is renamed");
         }
-        have_changed
+        (self.held.workloads, self.held.contested) = (planned.workloads, planned.contested);
+        self.write(planned.maps);
+        if self.is_behind {
+            return Ok(());
+        }
+        if !self.is_attached {
+            self.is_attached = true;
+            self.renew_settings()?;
+            self.kernel.attach(&self.root, &self.observed.own_parents())?;
+            tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
+            self.publish_status();
+        }
+        self.link.publish(policy::node_facts(&self.observed));
+        self.follow_freezable();
+        Ok(())
     }
 
-    fn reconcile(&mut self) {
-        let desired = self.observed.desired(&self.held);
-        let changes = self.held.changes(&desired);
-        let guarded = self.observed.guarded(&desired);
-        match self.kernel.apply(&changes).and_then(|()| self.kernel.guard(&guarded)) {
-            Ok(()) => {
-                self.held = desired;
-                self.is_behind = false;
-            }
-            Err(error) => {
-                self.is_behind = true;
-                self.refused += 1;
-                tracing::error!(%error, "failed to update BPF maps; will retry");
-                match self.kernel.read() {
-                    Ok(held) => self.held = held,
-                    Err(error) => tracing::error!(%error, "failed to read back BPF maps"),
-                }
-            }
+    /// Writes the maps, and stays behind if the kernel rejects a change.
+    fn write(&mut self, maps: MapContents) {
+        let mut result = self.renew_settings().and(self.kernel.apply(&self.held.maps.changes(&maps)));
+        if self.is_attached {
+            result = result.and(self.kernel.guard(&self.observed.own_parents()));
         }
-        self.publish_status();
+        self.is_behind = result.is_err();
+        let held = result.map(|()| maps).or_else(|error| {
+            self.refused += 1;
+            tracing::error!(%error, "failed to update BPF maps; will retry");
+            self.kernel.read()
+        });
+        match held {
+            Ok(maps) => self.held.maps = maps,
+            Err(error) => tracing::error!(%error, "failed to read back BPF maps"),
+        }
     }
 
-    fn publish_status(&mut self) {
-        self.shown = clock::now();
-        let shown = AgentStatus {
-            pending: self.observed.pending(),
+    /// Renews the hold on unclassified pods, but only while this agent can classify them, and switches the log.
+    fn renew_settings(&mut self) -> Result<(), KernelError> {
+        if self.is_attached && !self.observed.is_stale {
+            self.kernel.hold_unclassified(self.hold)?;
+        }
+        self.kernel.set_logging(self.observed.is_kernel_log_enabled)
+    }
+
+    fn follow_freezable(&self) {
+        let Some(freezer) = &self.freezer else { return };
+        let candidates = self.observed.local_pods().filter_map(|(pod, cgroup)| {
+            let is_served = self.observed.authority.over(&pod.owner.namespace).next().is_some();
+            let cgroup = cgroup.filter(|_| is_served && pod.freezable.is_some())?.clone();
+            Some((Arc::clone(&pod.uid), FreezeCandidate { pod: pod.clone(), cgroup }))
+        });
+        freezer.follow(candidates.collect());
+    }
+
+    fn report_denials(&mut self) -> Result<(), KernelError> {
+        self.kernel.print_log();
+        let before = std::mem::replace(&mut self.denials, self.kernel.denials()?);
+        for denial in denials::between(&before, &self.denials, &self.held.workloads) {
+            self.link.deny(denial);
+        }
+        Ok(())
+    }
+
+    fn publish_status(&self) {
+        let maps = &self.held.maps;
+        let pending = match self.observed.pending() {
+            _ if self.is_attached => Vec::new(),
+            inputs if inputs.is_empty() => vec!["the kernel to accept the policy"],
+            inputs => inputs,
+        };
+        *self.status.lock() = AgentStatus {
+            pending,
             counters: self.kernel.counters().unwrap_or_default(),
             forgers: self.kernel.forgers().unwrap_or_default(),
-            cgroups: self.held.cgroups.len(),
-            known: self.held.known.len(),
-            guards: self.held.guards.len(),
+            cgroups: maps.cgroups.len(),
+            known: maps.known.len(),
+            guards: maps.guards.values().filter(|guard| !guard.flags.has(GuardFlags::OPEN)).count(),
+            installations: self.observed.authority.installations().len(),
+            contested: self.held.contested.len(),
+            evicted: self.observed.evicted,
             awaited: self.observed.awaited(),
             refused: self.refused,
-            key_generation: self.held.keys.generation,
+            key_generation: maps.keys.generation,
         };
-        *self.status.lock() = shown;
     }
 }

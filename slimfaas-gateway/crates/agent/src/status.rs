@@ -33,11 +33,15 @@ pub(crate) struct AgentStatus {
     pub(crate) cgroups: usize,
     pub(crate) known: usize,
     pub(crate) guards: usize,
+    pub(crate) installations: usize,
+    pub(crate) contested: usize,
+    pub(crate) evicted: u64,
     /// Pods without a known cgroup.
     pub(crate) awaited: usize,
     pub(crate) refused: u64,
     pub(crate) key_generation: u32,
 }
+
 pub(crate) async fn serve(listener: TcpListener, status: Arc<Mutex<AgentStatus>>) {
     let mut connections = JoinSet::new();
     loop {
@@ -106,7 +110,10 @@ fn metrics(shown: &AgentStatus) -> String {
         ("cgroups", "Cgroups with an identity.", size(shown.cgroups)),
         ("pods_awaited", "Pods without a known cgroup.", size(shown.awaited)),
         ("known_workloads", "Workloads that the kernel knows.", size(shown.known)),
-        ("guarded_ports", "Guarded ports of this node's pods.", size(shown.guards)),
+        ("guarded_pods", "Guarded pods of this node.", size(shown.guards)),
+        ("installations", "ServiceAccounts of gateways.", size(shown.installations)),
+        ("contested_workloads", "Workloads without an identity because of a collision.", size(shown.contested)),
+        ("pods_evicted_total", "Pods dropped from the agent's full cache.", plain(shown.evicted)),
         ("refusals_total", "Updates that the kernel rejected.", plain(shown.refused)),
         ("key_generation", "Changes of the tag keys.", plain(shown.key_generation.into())),
     ];
@@ -148,7 +155,7 @@ mod tests {
             "slimfaas_agent_guarded_connections_total{outcome=\"other_namespace\",allowed=\"false\"} 7",
             "slimfaas_agent_tags_forged_total 2",
             "slimfaas_agent_forged_tags{address=\"10.0.0.7\"} 2",
-            "slimfaas_agent_guarded_ports 3",
+            "slimfaas_agent_guarded_pods 3",
             "# TYPE slimfaas_agent_tags_written_total counter",
         ] {
             assert!(text.lines().any(|found| found == line), "{line} in {text}");

@@ -27,7 +27,7 @@ mod worker;
 mod workload;
 
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,11 +35,10 @@ use std::sync::Arc;
 use kube::Client;
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_config::url_template::UrlTemplates;
-use slimfaas_ebpf::contract::{Identity, Key};
+use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::spec::Dependency;
 use slimfaas_peer::key::Keys;
@@ -53,7 +52,7 @@ use self::events::{EventQueue, EventSender};
 use self::index::Index;
 use self::jobs::KubeJobs;
 pub use self::own_pod::OwnPod;
-pub use self::pod::PodOwner;
+use self::pod::PodOwner;
 use self::rbac::MissingPermissions;
 use self::workload::Workload;
 
@@ -74,8 +73,6 @@ pub struct KubeOptions {
     pub peer_port: u16,
     /// The gateways create and share the peer key themselves.
     pub shares_key: bool,
-    /// Salt of the hash that maps workloads to identities. Without it, in-kernel identity is disabled.
-    pub salt: Option<Key>,
 }
 
 /// The functions of the watched namespaces. No watch starts before [`KubeCluster::run`].
@@ -95,7 +92,6 @@ pub struct KubeCluster {
     listed: watch::Sender<bool>,
     leads: watch::Sender<bool>,
     alone: watch::Sender<bool>,
-    identities: watch::Sender<Arc<IdentityTable>>,
     peer_keys: watch::Sender<Arc<Keys>>,
     permissions: MissingPermissions,
     jobs: KubeJobs,
@@ -131,7 +127,6 @@ impl KubeCluster {
             listed: watch::Sender::new(false),
             leads: watch::Sender::new(false),
             alone: watch::Sender::new(true),
-            identities: watch::Sender::default(),
             peer_keys: watch::Sender::default(),
             permissions: MissingPermissions::default(),
             jobs: KubeJobs::new(),
@@ -187,11 +182,6 @@ impl KubeCluster {
         self.alone.subscribe()
     }
 
-    /// Subscribes to the identity policy, which is empty without a salt and until the initial lists are complete.
-    pub fn identities(&self) -> watch::Receiver<Arc<IdentityTable>> {
-        self.identities.subscribe()
-    }
-
     fn index(&self) -> MutexGuard<'_, Index> {
         self.index.lock()
     }
@@ -232,6 +222,17 @@ impl Cluster for KubeCluster {
         Box::pin(self.open_replica_log(function, wanted))
     }
 
+    fn supports_guards(&self) -> bool {
+        true
+    }
+
+    fn report_protection(&self, function: &FunctionId, is_guarded: bool, text: &str) {
+        let workload = self.index().function_workload(function).map(Workload::reference);
+        if let Some(about) = workload {
+            self.event_sender.protection(about, is_guarded, text);
+        }
+    }
+
     fn report_attention(&self, function: &FunctionId, text: &str) {
         let workload = self.index().function_workload(function).map(Workload::reference);
         if let Some(about) = workload {
@@ -261,7 +262,12 @@ impl CallerIndex for KubeCluster {
 
 /// Identifies callers by the tag that their kernel put into the SYN.
 impl IdentityIndex for KubeCluster {
-    fn caller(&self, identity: u32) -> Caller {
-        self.identities.borrow().caller(Identity(identity))
+    fn caller(&self, workload: NameDigest) -> Caller {
+        let own = self.own_workload().clone();
+        self.index().identified(workload, own.as_ref()).unwrap_or(Caller::Outside)
+    }
+
+    fn node_of(&self, address: IpAddr) -> Option<Arc<str>> {
+        self.index().pod_at(address)?.node.clone()
     }
 }

@@ -7,6 +7,7 @@
 mod configuration;
 mod json;
 pub(crate) mod lists;
+mod proxies;
 mod scale;
 mod schedule;
 #[cfg(test)]
@@ -18,8 +19,9 @@ use std::ops::RangeInclusive;
 
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec, UpstreamProtocol};
-use slimfaas_model::visibility::{DirectAccess, Trust, Visibility};
+use slimfaas_model::visibility::{ALL_WORKLOADS, DirectAccess, Trust, Visibility};
 
+pub use self::proxies::pod_trust;
 use crate::suggest;
 
 const PREFIX: &str = "SlimFaas/";
@@ -40,6 +42,12 @@ const HTTP_TIMEOUT_SECS_MAX: u32 = 86_400;
 
 /// Maximum problems per function, so that its status and events stay readable.
 const PROBLEMS_MAX: usize = 32;
+
+/// Maximum bytes of the values that are read for one function or job; Kubernetes allows 256 KiB.
+const VALUE_BYTES_MAX: usize = 32 << 10;
+
+/// Replaces the values beyond [`VALUE_BYTES_MAX`], and is reported like any invalid value.
+pub(crate) const OVERSIZED: &str = "(too large: all annotations together may have 32 KiB)";
 
 /// Characters of a value that are quoted in a message.
 const EXCERPT_MAX: usize = 80;
@@ -175,7 +183,7 @@ const ANNOTATIONS: &[Annotation] = &[
     },
     Annotation {
         name: "SlimFaas/DependsOn",
-        allowed: "comma-separated names, or a JSON array of them",
+        allowed: "up to 64 comma-separated names, or a JSON array of them",
         default: "empty",
         doc: "Dependencies that must be ready before the function wakes: functions, other workloads of the namespace, \
               or `processes:<name>` for a helper process of local mode. Calls of the function keep them awake too.",
@@ -228,18 +236,20 @@ const ANNOTATIONS: &[Annotation] = &[
         name: "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate",
         allowed: "comma-separated names",
         default: "empty",
-        doc: "Workloads whose calls to this function count as external.",
+        doc: "Workloads whose calls to this function count as external. With more than 256, all workloads do.",
         read: lists::excluded_callers,
     },
     Annotation {
-        name: "SlimFaas/DefaultTrust",
+        name: proxies::DEFAULT_TRUST,
         allowed: TRUSTS_DOC,
         default: "`Trusted`",
-        doc: "Whether this function's own calls count as internal. An invalid value counts as `Untrusted`.",
+        doc: "Whether the calls of these pods count as internal. It applies to any pod, function or not. Well-known \
+              [ingress controllers](kubernetes.md#behind-an-ingress) default to `Untrusted`. An invalid value counts \
+              as `Untrusted`.",
         read: trust,
     },
     Annotation {
-        name: "SlimFaas/DefaultTrusted",
+        name: proxies::DEFAULT_TRUSTED,
         allowed: TRUSTS_DOC,
         default: "`Trusted`",
         doc: "Another name of `SlimFaas/DefaultTrust`. If both are set, `Untrusted` takes precedence.",
@@ -252,8 +262,24 @@ const ANNOTATIONS: &[Annotation] = &[
         doc: "With node agents: the callers that may connect to the function's pods directly, without the gateway. \
               `ByVisibility`: for a private function without public paths its authorized callers, for others everyone. \
               `Open`: everyone. `Guarded`: only the gateway and the node's own probes, so that limits and scaling \
-              apply to every call.",
-        read: |draft, from| draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, draft.last.direct_access),
+              apply to every call. An invalid value counts as `Guarded`.",
+        read: |draft, from| draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, DirectAccess::Guarded),
+    },
+    Annotation {
+        name: "SlimFaas/OpenPorts",
+        allowed: "up to 16 comma-separated port numbers or names",
+        default: "empty",
+        doc: "With node agents: TCP ports of a guarded pod that every caller may connect to \
+              ([exemptions](identity.md#exemptions)).",
+        read: lists::open_ports,
+    },
+    Annotation {
+        name: "SlimFaas/AllowedCallers",
+        allowed: "up to 16 comma-separated `namespace` or `namespace/workload`",
+        default: "empty",
+        doc: "With node agents: further callers that may connect to all ports of a guarded pod. Their calls through \
+              the gateway remain external.",
+        read: lists::allowed_callers,
     },
     Annotation {
         name: "SlimFaas/Configuration",
@@ -291,6 +317,14 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "the `appProtocol` of the function's Service, else `http1`",
         doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in gRPC servers.",
         read: |draft, from| draft.spec.protocol = draft.choice(from, PROTOCOLS, draft.last.protocol),
+    },
+    Annotation {
+        name: "SlimFaas/CloseAfterRequestBody",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "Closes the HTTP/1.1 connection after each request with a body, for servers that take an \
+              [unread body](api.md#unread-request-bodies) for the next request. An invalid value counts as `true`.",
+        read: |draft, from| draft.spec.closes_after_body = draft.choice(from, BOOLEANS, true),
     },
     Annotation {
         name: "SlimFaas/UpgradeProtocols",
@@ -357,6 +391,34 @@ pub fn is_function(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(FUNCTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
+/// Returns the part of a function's annotations that parsing reads, which has a bounded size.
+pub fn relevant(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let is_known = |key: &str| scale::POD_METRICS.contains(&key) || ANNOTATIONS.iter().any(|known| known.name == key);
+    let mut kept = within_limit(annotations, is_known);
+    let unknown = annotations.keys().filter(|key| is_ours(key) && !is_known(key));
+    kept.extend(unknown.take(PROBLEMS_MAX + 1).map(|key| (key.clone(), String::new())));
+    kept
+}
+
+/// Copies the known annotations, and replaces the largest values with [`OVERSIZED`] until the others fit.
+pub(crate) fn within_limit(
+    annotations: &BTreeMap<String, String>,
+    is_known: impl Fn(&str) -> bool,
+) -> BTreeMap<String, String> {
+    let mut known: Vec<(&String, &String)> = annotations.iter().filter(|(key, _)| is_known(key)).collect();
+    known.sort_by_key(|(_, text)| (*text == OVERSIZED, text.len()));
+    let mut bytes = 0;
+    let limited = known.into_iter().map(|(key, text)| {
+        bytes += text.len();
+        (key.clone(), if bytes <= VALUE_BYTES_MAX { text.clone() } else { OVERSIZED.to_owned() })
+    });
+    limited.collect()
+}
+
+fn is_ours(key: &str) -> bool {
+    key.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
 /// Parses the annotations of a new function. Invalid values get their defaults.
 pub fn parse(annotations: &BTreeMap<String, String>) -> (FunctionSpec, Vec<Problem>) {
     parse_with_last_good(annotations, None)
@@ -367,6 +429,7 @@ pub fn parse_with_last_good(
     annotations: &BTreeMap<String, String>,
     last: Option<&FunctionSpec>,
 ) -> (FunctionSpec, Vec<Problem>) {
+    let annotations = &relevant(annotations);
     let default = FunctionSpec::default();
     let last = last.unwrap_or(&default);
     let mut draft = SpecDraft { spec: FunctionSpec::default(), last, problems: Problems::default() };
@@ -374,6 +437,9 @@ pub fn parse_with_last_good(
         if let Some(text) = annotations.get(annotation.name) {
             (annotation.read)(&mut draft, AnnotationText { key: annotation.name, text });
         }
+    }
+    if draft.spec.is_guarded() && draft.spec.excluded_callers.contains(ALL_WORKLOADS) {
+        draft.spec.direct_access = DirectAccess::Guarded;
     }
     if draft.spec.has_triggers() {
         draft.spec.metrics = scale::pod_metrics(&mut draft.problems, annotations);
@@ -425,8 +491,7 @@ impl SpecDraft<'_> {
     }
 
     fn report_if_unknown(&mut self, key: &str) {
-        let is_ours = key.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX));
-        if !is_ours || ANNOTATIONS.iter().any(|annotation| annotation.name == key) {
+        if !is_ours(key) || ANNOTATIONS.iter().any(|annotation| annotation.name == key) {
             return;
         }
         // Compared without the prefix, which would make all names similar.

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use slimfaas_model::address::BaseUrl;
 use slimfaas_model::problem::Problem;
-use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::spec::{FunctionSpec, ScaleSpec};
 
 use crate::annotations;
 use crate::suggest;
@@ -142,7 +142,10 @@ impl FixedEntry {
             problems.push(Problem::new(key, "ignored: a fixed list of functions is not scaled"));
         }
         // The requested replicas equal the existing ones, so that the scaler does nothing.
-        (spec.replicas_min, spec.replicas_at_start, spec.schedule, spec.scale) = (1, 1, None, None);
+        (spec.replicas_min, spec.replicas_at_start, spec.schedule) = (1, 1, None);
+        // Triggers are still evaluated, so that queries can be tried out.
+        let with_triggers = spec.scale.filter(|scale| !scale.triggers.is_empty());
+        spec.scale = with_triggers.map(|scale| ScaleSpec { replicas_max: Some(1), by_demand: false, ..scale });
         Ok(FixedFunction { name, spec, problems, target, direct_url })
     }
 }

@@ -13,7 +13,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 
 use crate::annotations::lists::entries;
-use crate::annotations::{quoted, unusable};
+use crate::annotations::{OVERSIZED, quoted, unusable, within_limit};
 use crate::suggest;
 
 /// The name of the variable.
@@ -27,6 +27,9 @@ const CONCURRENCY: &str = "SlimFaas/NumberParallelJob";
 /// The annotation that lists the workloads that must be ready before a run starts.
 pub const DEPENDS_ON: &str = "SlimFaas/DependsOn";
 const SCHEDULES: &str = "SlimFaas/Schedules";
+
+/// Maximum comma-separated parts of an annotation, each of which may become an allocation or a problem.
+const PARTS_MAX: usize = 512;
 
 /// Upper bound on the concurrency limit of a job.
 const CONCURRENCY_MAX: u32 = 10_000;
@@ -262,6 +265,15 @@ pub fn is_job(annotations: &BTreeMap<String, String>) -> bool {
 /// Applies a job's annotations to its spec. Invalid values change nothing.
 pub fn annotate(name: &str, spec: &mut JobSpec, annotations: &BTreeMap<String, String>) -> Vec<Problem> {
     let mut problems = Vec::new();
+    let known = [WHITELIST, ENVIRONMENTS_WHITELIST, VISIBILITY, CONCURRENCY, DEPENDS_ON, SCHEDULES];
+    let mut annotations = within_limit(annotations, |key| known.contains(&key));
+    annotations.retain(|key, text| {
+        let fits = text != OVERSIZED && entries(text).count() <= PARTS_MAX;
+        if !fits {
+            problems.push(bad(key, text, &format!("{PARTS_MAX} comma-separated parts"), "the default"));
+        }
+        fits
+    });
     if let Some(text) = annotations.get(WHITELIST) {
         spec.images_whitelist = list(text);
     }

@@ -46,6 +46,8 @@ pub struct Config {
     pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Hides the names of private functions and jobs from external callers.
+    pub hides_private: bool,
     /// Origins that may make cross-origin requests.
     pub cors: CorsOrigins,
     /// Further host names of the gateway; `.example.com` includes all subdomains.
@@ -93,8 +95,6 @@ pub struct Config {
     pub log: Log,
     /// Settings for traffic between gateways.
     pub peer: PeerConfig,
-    /// The salt of workload identities. Without it the gateway does not ask the kernel for callers.
-    pub identity_salt_file: Option<PathBuf>,
     /// Settings for OTLP export.
     pub otlp: otlp::Otlp,
     /// Time for which connections are still accepted after SIGTERM, while load balancers remove this process.

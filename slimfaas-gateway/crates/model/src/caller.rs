@@ -26,6 +26,13 @@ pub enum Caller {
     Gateway,
 }
 
+impl Caller {
+    /// Returns whether the caller is external to all functions and jobs.
+    pub fn is_external(&self) -> bool {
+        matches!(self, Self::Outside | Self::Page | Self::Pod { trust: Trust::Untrusted, .. })
+    }
+}
+
 /// The administrative role that a request's token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {

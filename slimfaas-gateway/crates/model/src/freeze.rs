@@ -1,6 +1,4 @@
-//! Messages about frozen pods: the reports of node agents and the gateways' replies.
-//!
-//! Agents and gateways may run different versions, so both messages are JSON.
+//! The freezer states of pods, and the scaler's decisions on freezing.
 
 use std::time::Duration;
 
@@ -55,9 +53,6 @@ pub enum MayFreeze {
 /// Grace period for an agent to report a new pod.
 pub const REPORT_GRACE: Duration = Duration::from_secs(10);
 
-/// The reply to an agent: for each reported pod, whether it may be frozen now.
-pub type FreezeAnswer = Vec<bool>;
-
 /// A summary of the freezer states of a function's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrozenPods {
@@ -69,4 +64,11 @@ pub struct FrozenPods {
     pub awaited: u32,
     /// Reason why ready pods cannot be frozen.
     pub obstacle: Option<String>,
+}
+
+impl FrozenPods {
+    /// Returns the reason why the pods will not be frozen, if there is one.
+    pub fn why_not(&self) -> Option<&str> {
+        self.obstacle.as_deref().or((self.unreported > 0).then_some("no node agent reports that it can freeze them"))
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Start with [`function`] and [`spec`], which identify and configure a function. The other modules are, by topic:
 //!
-//! - access control: [`caller`], [`visibility`], [`path`], [`identity`];
+//! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - networking: [`address`], [`network`], [`peer`];
@@ -10,6 +10,7 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod address;
+pub mod agent;
 pub mod autoscaler;
 pub mod backoff;
 pub mod caller;
@@ -20,7 +21,6 @@ pub mod failure;
 pub mod freeze;
 pub mod function;
 pub mod id;
-pub mod identity;
 pub mod job;
 pub mod network;
 pub mod path;

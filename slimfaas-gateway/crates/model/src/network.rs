@@ -19,6 +19,11 @@ pub struct IpNetwork {
 pub struct NotANetwork;
 
 impl IpNetwork {
+    /// Returns whether the network has exactly one address.
+    pub fn is_single_address(&self) -> bool {
+        self.prefix == if self.address.is_ipv4() { 32 } else { 128 }
+    }
+
     /// Returns whether the network contains `address`. IPv4-mapped IPv6 addresses (`::ffff:10.0.0.7`) count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let differing = match (self.address, address.to_canonical()) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::Uri;
 
 use crate::schedule::Schedule;
-use crate::visibility::{DirectAccess, EventSubscription, PathRule, Trust, Visibility};
+use crate::visibility::{CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility};
 
 /// The configuration of one function. `docs/annotations.md` describes each setting.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,6 +39,10 @@ pub struct FunctionSpec {
     pub trust: Trust,
     /// Policy for connections that bypass the gateway.
     pub direct_access: DirectAccess,
+    /// Numbers or names of ports that the guard leaves open to every caller.
+    pub open_ports: Vec<String>,
+    /// Further callers that may connect to the function's guarded pods.
+    pub allowed_callers: Vec<CallerSelector>,
     /// Timeout and retries of synchronous calls.
     pub sync_calls: CallPolicy,
     /// Timeout and retries of queued requests.
@@ -53,6 +57,8 @@ pub struct FunctionSpec {
     pub metrics: PodMetrics,
     /// HTTP version that the pods speak.
     pub protocol: UpstreamProtocol,
+    /// HTTP/1.1 connections are not reused after a request with a body.
+    pub closes_after_body: bool,
     /// Protocols besides WebSocket that clients may upgrade a connection to.
     pub upgrade_protocols: Vec<String>,
     /// Location of the function's OpenAPI document.
@@ -81,6 +87,18 @@ impl FunctionSpec {
     pub fn has_private_paths(&self) -> bool {
         self.default_visibility == Visibility::Private
             || self.path_rules.iter().any(|rule| rule.visibility == Visibility::Private)
+    }
+
+    /// Returns whether node agents restrict direct connections to the function's pods.
+    pub fn is_guarded(&self) -> bool {
+        match self.direct_access {
+            DirectAccess::Open => false,
+            DirectAccess::Guarded => true,
+            DirectAccess::ByVisibility => {
+                self.default_visibility == Visibility::Private
+                    && self.path_rules.iter().all(|rule| rule.visibility == Visibility::Private)
+            }
+        }
     }
 
     /// Returns whether the function scales by metrics.
@@ -113,6 +131,8 @@ impl Default for FunctionSpec {
             excluded_callers: BTreeSet::new(),
             trust: Trust::Trusted,
             direct_access: DirectAccess::ByVisibility,
+            open_ports: Vec::new(),
+            allowed_callers: Vec::new(),
             sync_calls: CallPolicy::sync_default(),
             async_calls: CallPolicy::queued_default(),
             publish_calls: CallPolicy::queued_default(),
@@ -120,6 +140,7 @@ impl Default for FunctionSpec {
             scale: None,
             metrics: PodMetrics::default(),
             protocol: UpstreamProtocol::Http1,
+            closes_after_body: false,
             upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,
         }

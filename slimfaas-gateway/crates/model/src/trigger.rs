@@ -9,6 +9,10 @@ pub struct TriggerResult {
     pub replicas: Option<u32>,
     /// Result of each trigger.
     pub triggers: Vec<TriggerStatus>,
+    /// Memory of the stored samples in bytes.
+    pub sample_bytes: usize,
+    /// A trigger has no value because the function exceeded its budget of memory or work.
+    pub is_over_budget: bool,
 }
 
 /// The latest evaluation of one trigger.

@@ -2,6 +2,9 @@
 
 use crate::path::PathPrefix;
 
+/// The entry of a function's excluded callers that excludes every workload.
+pub const ALL_WORKLOADS: &str = "*";
+
 /// The set of callers that may use a function, path, event or job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Visibility {
@@ -62,6 +65,28 @@ impl DirectAccess {
             Self::Open => "Open",
             Self::Guarded => "Guarded",
         }
+    }
+}
+
+/// All workloads of a namespace, or those with one name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallerSelector {
+    /// Namespace of the callers.
+    pub namespace: String,
+    /// Name of the workload, of any kind; `None` selects the whole namespace.
+    pub workload: Option<String>,
+}
+
+impl CallerSelector {
+    /// Parses `namespace` or `namespace/workload`. Returns `None` if a part cannot be a Kubernetes name.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_name = |name: &str| {
+            (1..=253).contains(&name.len())
+                && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+        };
+        let (namespace, workload) = text.split_once('/').map_or((text, None), |(first, rest)| (first, Some(rest)));
+        (is_name(namespace) && workload.is_none_or(is_name))
+            .then(|| Self { namespace: namespace.to_owned(), workload: workload.map(str::to_owned) })
     }
 }
 

@@ -146,8 +146,8 @@ impl PeerNetwork {
     }
 }
 
-/// Calls peers without accepting connections; the node agent needs no more.
-pub struct PeerConnector {
+/// The outgoing half of a [`PeerNetwork`].
+struct PeerConnector {
     name: Arc<str>,
     versions: Versions,
     source: KeySource,
@@ -162,7 +162,7 @@ impl PeerConnector {
     ///
     /// # Errors
     /// Fails if the name is too long, or the key file is unreadable or invalid.
-    pub fn new(name: Arc<str>, source: KeySource) -> Result<Self, BindError> {
+    fn new(name: Arc<str>, source: KeySource) -> Result<Self, BindError> {
         if name.len() > NAME_BYTES_MAX {
             return Err(BindError::Name);
         }
@@ -173,12 +173,12 @@ impl PeerConnector {
     }
 
     /// Returns a client. Its calls wait, within their deadlines, until the connector runs.
-    pub fn client(&self) -> PeerClient {
+    fn client(&self) -> PeerClient {
         self.client.clone()
     }
 
     /// Runs the outgoing connections as [`PeerNetwork::run`] does, without accepting any.
-    pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
+    async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
         let Self { name, versions, source, keys, stats, client, links } = self;
         let dialer = Dialer { client, name, versions, keys: keys.subscribe(), stats };
         tokio::select! {

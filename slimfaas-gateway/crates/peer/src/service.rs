@@ -19,12 +19,8 @@ pub enum CallKind {
     BodyWrite = 4,
     /// Parts of a request body, read from the peer.
     BodyRead = 5,
-    /// The identity policy, read by node agents.
-    Agent = 6,
     /// Transfers of permits of functions that have a concurrency limit.
     Permits = 7,
-    /// Pods that may be frozen, reported by node agents.
-    Freeze = 8,
 }
 
 /// The size limits of one kind of call.
@@ -41,16 +37,8 @@ const MIB: usize = 1 << 20;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 8] = [
-        Self::Activity,
-        Self::Raft,
-        Self::Snapshot,
-        Self::BodyWrite,
-        Self::BodyRead,
-        Self::Agent,
-        Self::Permits,
-        Self::Freeze,
-    ];
+    pub const ALL: [Self; 6] =
+        [Self::Activity, Self::Raft, Self::Snapshot, Self::BodyWrite, Self::BodyRead, Self::Permits];
 
     /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the overhead negligible,
     /// small enough for a dozen of them within the memory limit of a connection.
@@ -62,10 +50,6 @@ impl CallKind {
             Self::Raft => PayloadLimits { request: 8 * MIB, reply: 16 * KIB },
             Self::Snapshot | Self::BodyWrite => PayloadLimits { request: MIB + 4 * KIB, reply: 4 * KIB },
             Self::BodyRead => PayloadLimits { request: 4 * KIB, reply: MIB + 4 * KIB },
-            // The whole policy, up to the capacity of the BPF maps.
-            Self::Agent => PayloadLimits { request: 4 * KIB, reply: 3 * MIB },
-            // A thousand pods of a node, with names of the greatest length.
-            Self::Freeze => PayloadLimits { request: MIB, reply: 16 * KIB },
             // Small: these calls wait for others to end, and must not delay transfers.
             Self::Permits => PayloadLimits { request: 16 * KIB, reply: 16 * KIB },
         }
@@ -79,14 +63,12 @@ impl CallKind {
             Self::Snapshot => "snapshot",
             Self::BodyWrite => "body-write",
             Self::BodyRead => "body-read",
-            Self::Agent => "agent",
             Self::Permits => "places",
-            Self::Freeze => "freeze",
         }
     }
 
     pub(crate) fn index(self) -> usize {
-        usize::from(self as u8) - 1
+        Self::ALL.into_iter().position(|kind| kind == self).expect("every kind is listed")
     }
 
     pub(crate) fn of(code: u8) -> Option<Self> {

@@ -135,7 +135,7 @@ async fn refuses_calls_beyond_the_limits_one_by_one() {
     let gateway = gateway(VERSIONS);
     let (mut reader, mut writer) = dial(gateway.address).await;
     let over = u32::try_from(CallKind::Raft.limits().request + 1).unwrap();
-    send(&mut writer, &[begin(1, CallKind::Raft, over, b"x"), begin(2, CallKind::Agent, 0, b"")]).await;
+    send(&mut writer, &[begin(1, CallKind::Raft, over, b"x"), begin(2, CallKind::Permits, 0, b"")]).await;
     let refused = outcomes(&mut reader).await;
     assert_eq!(refused, [(1, Some(ReplyStatus::TooLarge)), (2, Some(ReplyStatus::NoService))]);
 

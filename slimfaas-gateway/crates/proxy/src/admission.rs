@@ -3,15 +3,20 @@
 //!
 //! When the budget is exhausted, connections are accepted in a small reserve, which serves health probes only. So
 //! probes always succeed, and other clients get a 503 instead of a reset.
+//!
+//! One client, such as an ingress, may call many functions. The last eighth of the budget is kept for those with few
+//! calls, so that a function that hangs does not take all connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::request;
 use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::resources::CONNECTION_BYTES;
+use slimfaas_table::activity::Live;
 use tokio::task::AbortHandle;
 
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
@@ -20,6 +25,9 @@ use crate::timeouts::ConnectionActivity;
 /// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may arrive between a
 /// probe's connection and its request.
 const RESERVE: u64 = 64;
+
+/// Number of concurrent calls that a function may have as long as any connection is free.
+const CALLS_MIN: u64 = 8;
 
 /// Size in bytes of the largest head that the budget of its connection covers.
 pub(crate) const SMALL_HEAD_BYTES: usize = 16 << 10;
@@ -32,12 +40,33 @@ pub(crate) type Admitted = Grant<(), BudgetHolder>;
 pub struct Admission {
     open: Arc<Budget<(), BudgetHolder>>,
     reserve: Arc<Budget<(), BudgetHolder>>,
+    /// The part of `open` that large heads hold.
+    large_heads: Arc<AtomicU64>,
+    /// Open HTTP/1.1 connections to functions, including those of queued requests and events.
+    upstreams: Arc<AtomicU64>,
+}
+
+/// Adds an amount to a gauge until it is dropped.
+pub(crate) struct GaugeGuard(Arc<AtomicU64>, u64);
+
+impl GaugeGuard {
+    fn add(gauge: &Arc<AtomicU64>, amount: u64) -> Self {
+        gauge.fetch_add(amount, Ordering::Relaxed);
+        Self(Arc::clone(gauge), amount)
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
 }
 
 impl Admission {
     /// Creates a budget of `connections`. Each request beyond the first on a connection counts as one.
     pub fn new(connections: u64) -> Self {
-        Self { open: Budget::new(connections), reserve: Budget::new(RESERVE) }
+        let (open, reserve) = (Budget::new(connections), Budget::new(RESERVE));
+        Self { open, reserve, large_heads: Arc::default(), upstreams: Arc::default() }
     }
 
     /// Returns the usage of the budget.
@@ -60,13 +89,43 @@ impl Admission {
     }
 
     /// Admits a request's head. A large one counts as further connections: it is in memory as received and as sent.
-    pub(crate) fn head(&self, connection: &Admitted, head: &request::Parts) -> Result<Option<Admitted>, Exhausted> {
+    pub(crate) fn head(
+        &self,
+        connection: &Admitted,
+        head: &request::Parts,
+    ) -> Result<Option<(Admitted, GaugeGuard)>, Exhausted> {
         let bytes = head_bytes(head);
         if bytes <= SMALL_HEAD_BYTES {
             return Ok(None);
         }
         let amount = (2 * bytes as u64).div_ceil(CONNECTION_BYTES);
-        self.open.take(connection.client(), (), amount, Arc::clone(connection.holding())).map(Some)
+        let admitted = self.open.take(connection.client(), (), amount, Arc::clone(connection.holding()))?;
+        Ok(Some((admitted, GaugeGuard::add(&self.large_heads, amount))))
+    }
+
+    /// Returns whether the last eighth of the budget is in use. Connections that are accepted before then need no
+    /// [`Self::admits_call`], which keeps it off the fast path.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.open.used() + self.open.limit() / 8 > self.open.limit()
+    }
+
+    /// Returns whether a function gets another synchronous call while `requests` are in progress. In the last eighth,
+    /// it may not hold more than remains free. Small clients are exempt, so that an attacker cannot lock them out.
+    pub(crate) fn admits_call(&self, client: IpAddr, function: &Live, requests: u64) -> bool {
+        // Idle connections count as free, since they can be evicted.
+        let free = self.open.limit().saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
+        let calls = function.in_flight.load(Ordering::Relaxed) + function.waiting.load(Ordering::Relaxed);
+        free >= self.open.limit() / 8 || u64::from(calls) < free.max(CALLS_MIN) || !self.open.is_among_largest(client)
+    }
+
+    /// Counts an HTTP/1.1 connection to a function.
+    pub(crate) fn upstream(&self) -> GaugeGuard {
+        GaugeGuard::add(&self.upstreams, 1)
+    }
+
+    /// Returns whether large read buffers would exceed the budget if all transfers stalled, with three buffers each.
+    pub(crate) fn needs_small_buffers(&self) -> bool {
+        self.upstreams.load(Ordering::Relaxed) > self.open.limit() / 4
     }
 
     /// Admits a further concurrent request on a connection.

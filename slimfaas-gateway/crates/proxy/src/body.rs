@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done};
 use http_body_util::Full;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::mpsc;
@@ -33,8 +34,17 @@ enum BodyKind {
 /// A streamed body that ends when its sender is dropped.
 struct Chunks {
     receiver: mpsc::Receiver<Bytes>,
+    /// Ends the body early once it is ready.
+    end: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
     /// The request's outcome, recorded when the body is dropped.
     _outcome: Option<OpenOutcome>,
+}
+
+impl Chunks {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let has_ended = self.end.as_mut().is_some_and(|end| end.poll_unpin(cx).is_ready());
+        if has_ended { Poll::Ready(None) } else { self.receiver.poll_recv(cx) }
+    }
 }
 
 impl Body {
@@ -50,7 +60,14 @@ impl Body {
 
     /// Creates a body that streams the received chunks until the sender is dropped.
     pub fn chunks(receiver: mpsc::Receiver<Bytes>) -> Self {
-        Self::of(BodyKind::Chunks(Box::new(Chunks { receiver, _outcome: None })))
+        Self::of(BodyKind::Chunks(Box::new(Chunks { receiver, end: None, _outcome: None })))
+    }
+
+    /// Ends a body of [`Self::chunks`] when `end` is ready. Other bodies are not affected.
+    pub fn end_at(&mut self, end: impl Future<Output = ()> + 'static) {
+        if let BodyKind::Chunks(chunks) = &mut self.kind {
+            chunks.end = Some(maybe_done(end.boxed_local()));
+        }
     }
 
     /// Records the outcome when the body ends. Returns it if the body is complete already.
@@ -88,7 +105,7 @@ impl HttpBody for Body {
         let frame = match &mut this.kind {
             BodyKind::Full(full) => Pin::new(full).poll_frame(cx).map_err(|never| match never {}),
             BodyKind::Function(body) => body.poll_frame(cx),
-            BodyKind::Chunks(chunks) => chunks.receiver.poll_recv(cx).map(|chunk| chunk.map(Frame::data).map(Ok)),
+            BodyKind::Chunks(chunks) => chunks.poll_next(cx).map(|chunk| chunk.map(Frame::data).map(Ok)),
         };
         if let Some(stream) = &this.stream {
             // hyper polls again once the client has room for more.

@@ -164,6 +164,12 @@ impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
         self.accounts.lock().clients.get(&account_of(client)).map_or(0, |client| client.held)
     }
 
+    /// Returns whether a client holds more than half as much as the one that holds most.
+    pub(crate) fn is_among_largest(&self, client: IpAddr) -> bool {
+        let most = self.accounts.lock().by_held.last().map_or(0, |(held, _)| *held);
+        self.held_by(client) > most / 2
+    }
+
     fn count_refusal(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }

@@ -8,21 +8,24 @@ use std::sync::atomic::Ordering;
 use std::task::Waker;
 
 use http::{HeaderMap, HeaderName, HeaderValue, request};
-use slimfaas_ebpf::contract::{CallerReply, Verdict};
+use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
 use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::network::IpNetwork;
-use slimfaas_runtime::clock::Tick;
+use slimfaas_model::visibility::Trust;
+use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net::TcpStream;
 use slimfaas_runtime::net::socket_options::kernel_caller;
 use slimfaas_table::activity::Live;
 use slimfaas_table::edges::CallCounts;
+use slimfaas_table::protection::DeniedCaller;
 use slimfaas_table::view::Function;
 use slimfaas_telemetry::traffic::IdentitySource;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
 use crate::admission::Admitted;
+use crate::headers::is_forwarded;
 use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
 use crate::streams::{Stream, Streams};
@@ -37,9 +40,11 @@ pub(crate) struct Connection {
     local: SocketAddr,
     /// The peer's address, for `X-Forwarded-For`.
     peer_header: HeaderValue,
-    /// The kernel's answer when the connection was accepted. The identity is fixed; its permissions are looked up per
-    /// request.
-    kernel: Option<CallerReply>,
+    /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is external. Its permissions
+    /// are looked up per request.
+    kernel: Option<NameDigest>,
+    /// The kernel has authenticated the client as a node agent.
+    pub(crate) is_agent: bool,
     /// The caller identified by address, used if the kernel has no answer.
     by_address: OnceCell<Caller>,
     /// The counters that the last request used.
@@ -70,12 +75,14 @@ impl Connection {
         let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let peer = plain(peer);
         let peer_header = HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
+        let reply = ask_kernel(core, stream);
         Self {
             core: Rc::clone(core),
             peer,
             local: plain(local),
             peer_header,
-            kernel: ask_kernel(core, stream),
+            kernel: reply.as_ref().and_then(|reply| kernel_identity(core, reply, peer.ip())),
+            is_agent: reply.as_ref().and_then(authenticated).is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
             by_address: OnceCell::new(),
             counted: RefCell::default(),
             activity,
@@ -100,6 +107,7 @@ impl Connection {
             && !gateway.pages.checks_all()
             && self.guard().is_none()
             && !self.admitted.holding().is_reserve()
+            && !gateway.admission.is_nearly_full()
     }
 
     /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first request.
@@ -151,12 +159,22 @@ impl Connection {
         forwarded_client(self.peer.ip(), forwarded, &self.core.gateway.trusted_proxies)
     }
 
+    /// Returns whether a declared proxy sent the request, which makes it external. A declared network may also contain
+    /// internal callers, so there only requests with a forwarding header count.
+    pub(crate) fn is_proxied(&self, has_forwarding_header: bool) -> bool {
+        let mut proxies = self.core.gateway.trusted_proxies.iter();
+        proxies.any(|proxy| proxy.contains(self.peer.ip()) && (has_forwarding_header || proxy.is_single_address()))
+    }
+
     /// Identifies the sender of the request. Without the kernel's answer the first call may take milliseconds; the
     /// result is cached.
     pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
         // A port's guard has authorized the request.
         if head.extensions.get::<Access>().is_some() {
             return Caller::Gateway;
+        }
+        if self.is_proxied(is_forwarded(&head.headers)) {
+            return Caller::Outside;
         }
         match self.workload().await {
             Caller::Outside => Caller::Outside,
@@ -192,13 +210,26 @@ impl Connection {
 
     /// The caller as the kernel has identified it.
     fn kernel_workload(&self) -> Option<Caller> {
-        let (reply, identities) = (self.kernel.as_ref()?, self.core.gateway.identities.as_ref()?);
-        Some(match Verdict::from_u32(reply.verdict) {
-            // The tag is authentic. Permissions follow from the gateway's current view, not from the agent's at connect
-            // time.
-            Some(Verdict::Known | Verdict::Foreign) => identities.caller(reply.identity.0),
-            Some(Verdict::Untagged | Verdict::Forged) | None => Caller::Outside,
-        })
+        let workload = self.kernel?;
+        Some(self.core.gateway.identities.as_ref()?.caller(workload))
+    }
+
+    /// Records that `caller` was denied access to a private path or event of `function`.
+    pub(crate) fn record_denial(&self, caller: &Caller, function: &Function) {
+        let rule = match caller {
+            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => "other namespace",
+            Caller::Job { .. } => "other namespace",
+            Caller::Pod { trust: Trust::Untrusted, .. } => "untrusted",
+            Caller::Pod { .. } => "excluded",
+            Caller::Page => "cross-site page",
+            Caller::Outside | Caller::Gateway => "external",
+        };
+        let caller = match self.known_caller() {
+            Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => format!("{}/{}", id.namespace, id.name),
+            _ => self.peer.ip().to_string(),
+        };
+        let reason = format!("rejected by the gateway: {rule}");
+        function.live.protection.lock().deny(DeniedCaller { caller, reason, count: 1, at: clock::unix_millis() });
     }
 
     /// The caller, if it is known without waiting.
@@ -243,7 +274,24 @@ fn forwarded_client<'a>(peer: IpAddr, forwarded: impl FnOnce() -> Option<&'a str
     address.unwrap_or(peer)
 }
 
-/// Queries the kernel for the caller if identities are configured, with one system call per connection.
+/// Returns the caller's entry if its tag is valid and belongs to a known workload.
+fn authenticated(reply: &CallerReply) -> Option<&IdentityEntry> {
+    (reply.verdict == Verdict::Known.as_u32()).then_some(&reply.entry)
+}
+
+/// Returns the workload of a connection, or `None` if its address identifies it: no agent serves this gateway, or the
+/// caller's node adds no tags.
+fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<NameDigest> {
+    let agents = &core.gateway.table.agents;
+    let identities = core.gateway.identities.as_ref().filter(|_| agents.have_reported())?;
+    let lacks_agent = |node: Arc<str>| !agents.is_tagging(&node, Tick::of(clock::now()));
+    if reply.verdict == Verdict::Untagged.as_u32() && identities.node_of(peer).is_some_and(lacks_agent) {
+        return None;
+    }
+    Some(authenticated(reply).map_or(NameDigest::NONE, |entry| entry.workload))
+}
+
+/// Queries the kernel for the caller if the cluster can have agents, with one system call per connection.
 fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
     core.gateway.identities.as_ref()?;
     match kernel_caller(stream) {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Response, Uri, header};
+use http::{HeaderValue, Response, Uri, header};
 use slimfaas_model::delivery::{self, CompleteResponse};
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Instant};
@@ -14,6 +14,9 @@ use crate::headers::X_FORWARDED_HOST;
 use crate::redirect::{MayCall, REDIRECTS_MAX, RedirectError, RedirectScope};
 use crate::rejection::Rejection;
 use crate::upstream::{self, ForwardFailure, Outbound, Pool};
+
+/// Size in bytes beyond which a response header is ignored.
+const HEADER_BYTES_MAX: usize = 8 << 10;
 
 /// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of the endpoint.
 pub(crate) async fn send(
@@ -48,7 +51,7 @@ pub(crate) async fn send(
         };
         let target = match target {
             Ok(target) => target,
-            Err(error) => break Some(format!("{error}; Location: {location}")),
+            Err(error) => break Some(format!("{error}; Location: {location:.256}")),
         };
         response = match round_trip(pool, endpoint, request.redirected(target.clone()), deadline).await {
             // The replica has received the request before, so the attempt counts.
@@ -61,6 +64,19 @@ pub(crate) async fn send(
     Ok(CompleteResponse { status: response.status().as_u16(), retry_after, redirect_error })
 }
 
+/// Keeps only the headers that decide the outcome, since the body may take until the timeout.
+fn trim(head: &mut Response<()>) {
+    let received = std::mem::take(head);
+    *head.status_mut() = received.status();
+    for name in [header::LOCATION, header::RETRY_AFTER, header::DATE] {
+        let value = received.headers().get(&name).filter(|value| value.len() <= HEADER_BYTES_MAX);
+        // A clone would share the memory of all headers.
+        if let Some(copy) = value.and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok()) {
+            head.headers_mut().insert(name, copy);
+        }
+    }
+}
+
 /// Sends one request, and returns the head of its response once both bodies have ended.
 async fn round_trip(
     pool: &Rc<Pool>,
@@ -69,7 +85,8 @@ async fn round_trip(
     deadline: Instant,
 ) -> Result<Response<()>, ForwardFailure> {
     let timeout = deadline.saturating_duration_since(clock::now());
-    let response = upstream::send(pool, endpoint, request, timeout).await?;
+    let mut response = upstream::send(pool, endpoint, request, timeout).await?;
+    trim(&mut response.response);
     match tokio::time::timeout_at(deadline, response.discard_body()).await {
         Ok(Ok(head)) => Ok(head),
         Ok(Err(error)) => {

@@ -120,7 +120,8 @@ fn plan(
     let mut read = || {
         // `serve_request` accounts for larger heads.
         let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
-        let (request, head) = FastPathRequest::read(&input, connection.peer_header(), head_bytes, output)?;
+        let is_token = |value: &[u8]| gateway.own.is_own_token(value);
+        let (request, head) = FastPathRequest::read(&input, connection.peer_header(), head_bytes, is_token, output)?;
         let function = admit(connection, &request)?;
         let is_served = if request.is_async {
             request.length <= LOGGED_BODY_BYTES_MAX as u64
@@ -160,10 +161,10 @@ fn admit(connection: &Connection, request: &FastPathRequest) -> Option<Arc<Funct
     if !function.is_some_and(|function| visibility::of_path(&function.spec, &call.path) == Visibility::Public) {
         let caller = connection.workload_now()?;
         let function = function?;
-        // Pages of other sites have fewer permissions than the workload whose browser shows them.
-        let is_page = request.origin.is_some();
+        // Pages of other sites and clients of proxies have fewer permissions than the workload that connects.
+        let is_indirect = request.origin.is_some() || request.is_forwarded || connection.is_proxied(false);
         let _authorized = visibility::decide(Visibility::Private, &caller, &function.id, &function.spec).ok()?;
-        return (!is_page).then(|| Arc::clone(function));
+        return (!is_indirect).then(|| Arc::clone(function));
     }
     function.cloned()
 }
@@ -256,9 +257,10 @@ async fn store(
     };
     let (_context, header) = trace::begin_send(&mut outcome.trace, &function.id.name);
     request.traceparent = header.or(request.traceparent.take());
-    // As in `admit`, a page does not get the permissions of the workload whose browser shows it.
+    // As in `admit`, pages and clients of proxies do not get the permissions of the workload that connects.
     let is_internal = function.spec.has_private_paths()
         && request.origin.is_none()
+        && !connection.is_proxied(request.is_forwarded)
         && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
     let accepted = Accepted { function, head: request.payload_head().internal(is_internal), body: Bytes::new() };
     let sender = connection.client_behind(|| request.forwarded_for());
@@ -339,6 +341,8 @@ async fn relay(client: &Client, mut output: BytesMut, mut body: H1Body, slot: Sl
             RelayStep::Flush => 0,
         };
         if in_chunks && bytes > 0 {
+            // One read can yield thousands of tiny chunks, which must not starve the core's other tasks.
+            tokio::task::coop::consume_budget().await;
             output.extend_from_slice(format!("{bytes:x}\r\n").as_bytes());
         }
         let end: &[u8] = if in_chunks && bytes > 0 { b"\r\n" } else { b"" };

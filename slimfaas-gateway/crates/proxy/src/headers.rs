@@ -28,6 +28,13 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
+/// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count, since the sidecars of a
+/// service mesh add it to every request.
+pub fn is_forwarded(headers: &HeaderMap) -> bool {
+    let mut names = headers.keys().map(HeaderName::as_str);
+    names.any(|name| matches!(name, "forwarded" | "via" | "x-forwarded-for" | "x-forwarded-host" | "x-real-ip"))
+}
+
 /// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need no lookup.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HeaderScan {
@@ -79,14 +86,13 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or from SlimFaas
 /// (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 9] = [
+const RESERVED: [&str; 8] = [
     "slimfaas-element-id",
     "slimfaas-try-number",
     "slimfaas-last-try",
     "slimfaas-stream-name",
     "slimfaas-stream-message-id",
     "slimfaas-dashboard",
-    "slimfaas-authorization",
     "x-slimfaas-job",
     "x-slimfaas-job-signature",
 ];

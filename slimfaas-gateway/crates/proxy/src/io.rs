@@ -1,7 +1,7 @@
 //! Reads and writes of streams, with memory that the connections of a core share: a connection has some only while it
 //! holds data that was not passed on.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::mem::take;
 use std::pin::Pin;
@@ -14,25 +14,51 @@ use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 /// Size of a read buffer in bytes: a body of 64 KiB with its head.
 const READ_BYTES: usize = 72 * 1024;
+/// Size of a read buffer in bytes while memory is scarce.
+const SMALL_READ_BYTES: usize = 16 * 1024;
 /// Minimum free bytes in a buffer that are worth a system call.
 const READ_BYTES_MIN: usize = 4 * 1024;
 /// Maximum number of unused buffers per core.
 const KEPT_MAX: usize = 16;
 
-#[derive(Default)]
-pub(crate) struct ReadBuffers(RefCell<Vec<BytesMut>>);
+pub(crate) struct ReadBuffers {
+    kept: RefCell<Vec<BytesMut>>,
+    /// Size of new buffers in bytes.
+    size: Cell<usize>,
+}
+
+impl Default for ReadBuffers {
+    fn default() -> Self {
+        Self { kept: RefCell::default(), size: Cell::new(READ_BYTES) }
+    }
+}
 
 impl ReadBuffers {
+    /// Selects the size of new buffers.
+    pub(crate) fn set_small(&self, is_small: bool) {
+        self.size.set(if is_small { SMALL_READ_BYTES } else { READ_BYTES });
+    }
+
     fn take(&self) -> BytesMut {
-        let mut buffer = self.0.borrow_mut().pop().unwrap_or_default();
-        // Does nothing, unless parts of it are still in use.
-        buffer.reserve(READ_BYTES);
+        let mut buffer = self.kept.borrow_mut().pop().unwrap_or_default();
+        // Fails if parts of it are still in use. `reserve` would then allocate its original size again.
+        if !buffer.try_reclaim(self.size.get()) {
+            buffer = BytesMut::with_capacity(self.size.get());
+        }
         buffer
+    }
+
+    /// Makes room for another read, without doubling the buffer as `reserve` does.
+    #[cold]
+    fn grow(&self, input: &mut BytesMut) {
+        let mut grown = BytesMut::with_capacity(input.len() + self.size.get());
+        grown.extend_from_slice(input);
+        *input = grown;
     }
 
     /// Returns a buffer to the pool. Other references to parts of it stay valid.
     pub(crate) fn put(&self, mut buffer: BytesMut) {
-        let mut kept = self.0.borrow_mut();
+        let mut kept = self.kept.borrow_mut();
         if kept.len() < KEPT_MAX {
             buffer.clear();
             kept.push(buffer);
@@ -64,7 +90,7 @@ impl ReadBuffers {
             self.release(input);
             *input = self.take();
         } else if input.capacity() - input.len() < READ_BYTES_MIN {
-            input.reserve(READ_BYTES);
+            self.grow(input);
         }
         let read = poll_read_buf(Pin::new(stream), cx, &mut input.limit(limit));
         self.release(input);

@@ -32,6 +32,7 @@ mod outcome;
 pub mod own;
 pub mod pages;
 pub mod port_guard;
+pub mod proxy_warnings;
 pub mod publish;
 mod redirect;
 pub mod rejection;
@@ -75,6 +76,7 @@ use crate::outcome::RequestOutcome;
 use crate::own::OwnRoutes;
 use crate::pages::Pages;
 use crate::port_guard::PortGuard;
+use crate::proxy_warnings::ProxyWarnings;
 use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::{FunctionCall, Route};
@@ -115,8 +117,12 @@ pub struct Gateway {
     pub limits: Limits,
     /// Permits for HTTP/2 connections with wide windows.
     pub h2_windows: Arc<Semaphore>,
-    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
+    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to. Their requests are external.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Reports internal callers that appear to be proxies.
+    pub proxy_warnings: ProxyWarnings,
+    /// Hides the names of private functions and jobs from external callers.
+    pub hides_private: bool,
     /// Traffic counters for metrics.
     pub stats: Arc<TrafficStats>,
     /// Records spans; `None` if no traces are exported.
@@ -175,6 +181,10 @@ pub(crate) async fn serve_request(
     if let Some(guard) = guard {
         route = guard.authorize(&gateway.pages, &mut head, route);
     }
+    let is_own_token = |value: &HeaderValue| gateway.own.is_own_token(value.as_bytes());
+    if !matches!(route, Ok(Route::Own)) && head.headers.get_all(header::AUTHORIZATION).iter().any(is_own_token) {
+        head.headers.remove(header::AUTHORIZATION);
+    }
     let is_async = matches!(route, Ok(Route::Async(_)));
     let too_many = || if is_async { Rejection::TooManyAsyncConnections } else { Rejection::TooManyConnections };
     // Own routes admit themselves, because health probes are exempt.
@@ -198,7 +208,7 @@ pub(crate) async fn serve_request(
         cors::annotate(&gateway.pages.cors, origin, response.headers_mut());
     }
     if let Some(guard) = guard {
-        guard.protect(response.headers_mut());
+        guard.protect(target.path(), response.headers_mut());
     }
     // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
     let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
@@ -229,7 +239,11 @@ async fn serve_call(
         // Boxed to keep the future of synchronous calls small.
         return Box::pin(enqueue::serve(connection, function, call.path_offset, head, body, outcome)).await;
     }
-    let limits = &connection.core.gateway.limits;
+    let Gateway { admission, limits, stats, .. } = &*connection.core.gateway;
+    let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+    if !admission.admits_call(connection.peer.ip(), &function.live, requests) {
+        return outcome.reject(Rejection::TooManyConnections);
+    }
     if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {
         return outcome.reject(Rejection::BodyTooLarge { limit: limits.body_bytes });
     }
@@ -283,7 +297,13 @@ async fn admit(
         return Ok(Arc::clone(function));
     }
     // Also for unknown functions, so that response times do not distinguish them from private ones.
-    visibility::authorize_private(connection.caller(head).await, function)
+    let caller = connection.caller(head).await;
+    if let Some(denied) = function.as_ref().filter(|to| !visibility::is_internal(&caller, &to.id, &to.spec)) {
+        connection.record_denial(&caller, denied);
+    }
+    let function = visibility::authorize_private(&caller, function)?;
+    connection.core.gateway.proxy_warnings.check(&head.headers, &caller, &function.id);
+    Ok(function)
 }
 
 /// A function's response whose body has not been relayed yet.

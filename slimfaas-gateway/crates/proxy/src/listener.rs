@@ -62,7 +62,8 @@ pub fn run(
     runtime.block_on(async move {
         let buffers = Rc::<ReadBuffers>::default();
         let connector = Arc::clone(&gateway.connector);
-        let pool = Pool::new(pool_limits(&gateway.limits, idle_upstream_max), Rc::clone(&buffers), connector);
+        let limits = pool_limits(&gateway.limits, idle_upstream_max);
+        let pool = Pool::new(limits, Rc::clone(&buffers), connector, gateway.admission.clone());
         let streams = StreamExecutor::default();
         let servers = [1, H2_NARROWER].map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
         let core = Rc::new(Core { gateway, pool, streams, buffers, date: HttpDate::default() });

@@ -17,6 +17,7 @@ use crate::body::Body;
 use crate::body_limits;
 use crate::budget::body::Purpose;
 use crate::caller::Connection;
+use crate::headers::is_forwarded;
 use crate::outcome::RequestOutcome;
 use crate::pages::Pages;
 use crate::rejection::Rejection;
@@ -31,6 +32,9 @@ pub trait OwnRoutes: Send + Sync + 'static {
 
     /// Returns whether responses for `path` must never get CORS headers, even for an allowed origin.
     fn is_same_origin_only(&self, path: &str) -> bool;
+
+    /// Returns whether a value of `Authorization` has a token for these routes, which no function may receive.
+    fn is_own_token(&self, authorization: &[u8]) -> bool;
 }
 
 /// The reason why [`OwnRoutes`] has no response.
@@ -80,12 +84,28 @@ impl OwnRequest<'_> {
         self.connection.caller(self.head).await
     }
 
+    /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to `target`.
+    pub fn warn_if_forwarded(&self, caller: &Caller, target: &FunctionId) {
+        self.connection.core.gateway.proxy_warnings.check(&self.head.headers, caller, target);
+    }
+
+    /// Returns whether the names of private functions and jobs are hidden from external callers.
+    pub fn hides_private(&self) -> bool {
+        self.connection.core.gateway.hides_private
+    }
+
+    /// Returns whether the kernel has authenticated the sender as a node agent.
+    pub fn is_from_agent(&self) -> bool {
+        self.connection.is_agent
+    }
+
     /// Returns whether the gateway runs in local mode and the request comes from the same machine: neither from a page
     /// of another origin, nor through a proxy or tunnel that announces itself.
     pub fn is_from_local_user(&self) -> bool {
         self.pages().checks_all()
             && self.connection.peer.ip().to_canonical().is_loopback()
-            && !["forwarded", "x-forwarded-for"].into_iter().any(|name| self.head.headers.contains_key(name))
+            && !is_forwarded(&self.head.headers)
+            && !self.connection.is_proxied(false)
             && self.pages().check_administration(self.head).is_ok()
     }
 

@@ -21,6 +21,6 @@ pub trait PortGuard: Send + Sync + 'static {
         route: Result<Route<'r>, Rejection>,
     ) -> Result<Route<'r>, Rejection>;
 
-    /// Rewrites the headers of a response on the port.
-    fn protect(&self, headers: &mut HeaderMap);
+    /// Rewrites the headers of the response to a request for `path`.
+    fn protect(&self, path: &str, headers: &mut HeaderMap);
 }

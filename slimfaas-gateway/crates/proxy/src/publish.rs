@@ -2,6 +2,7 @@
 //!
 //! The body is buffered first. Each delivery is a task of its own, so that a slow replica does not delay others.
 
+mod backlog;
 mod delivery;
 mod report;
 
@@ -26,6 +27,7 @@ use slimfaas_telemetry::events::EventStats;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use self::backlog::{EventBacklogs, EventUsage};
 use self::delivery::PublishedEvent;
 use self::report::DeliveryReport;
 use super::body_limits;
@@ -72,6 +74,7 @@ pub struct Events {
     /// A permit for each of the `memory_kib` that events in delivery may take.
     memory: Arc<Semaphore>,
     memory_kib: u32,
+    backlogs: EventBacklogs,
     sending: Semaphore,
     checking: Semaphore,
     limits: EventLimits,
@@ -140,6 +143,7 @@ impl Events {
             checking: Semaphore::new(CHECKS_AT_ONCE),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
             memory_kib,
+            backlogs: EventBacklogs::default(),
             limits,
         })
     }
@@ -160,7 +164,7 @@ impl Events {
         let Ok(permit) = permit else { return Err(Rejection::EventsFull { limit: "events at once" }) };
         let stats = Arc::clone(&self.stats);
         stats.publishing.fetch_add(1, Ordering::Relaxed);
-        Ok(Publishing { stats, _permit: permit, _memory: None })
+        Ok(Publishing { stats, _permit: permit, memory: None })
     }
 
     /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is delivered alone.
@@ -182,15 +186,21 @@ impl Events {
         permit.map_err(|_exhausted| Rejection::EventsFull { limit: "memory for events" })
     }
 
+    /// Removes and returns the functions whose backlog exceeds what is free. They miss the event only for the sake of a
+    /// subscriber that keeps up; without one, the publisher is asked to retry.
+    fn shed(&self, to: &mut Subscribers) -> Result<Vec<Arc<Function>>, Rejection> {
+        let free = EventUsage { events: self.at_once.available_permits(), kib: self.memory.available_permits() };
+        let shed: Vec<_> = to.functions.extract_if(.., |to| self.backlogs.of(&to.id).exceeds(free)).collect();
+        let keeps_up = |function: &Arc<Function>| function.is_serving && self.backlogs.of(&function.id).keeps_up();
+        if shed.is_empty() || !to.external.is_empty() || to.functions.iter().any(keeps_up) {
+            return Ok(shed);
+        }
+        Err(Rejection::EventsFull { limit: "backlog of a subscriber" })
+    }
+
     /// The subscribers that this caller may publish the event to.
     fn subscribers(&self, view: &View, caller: &Caller, event: &str, path: &RequestPath<'_>) -> Subscribers {
-        let subscribes = |function: &&Arc<Function>| {
-            let mut matching = function.spec.subscribe_events.iter().filter(|subscription| subscription.event == event);
-            matching.any(|subscription| {
-                let visibility = visibility::of_event(&function.spec, subscription.visibility, path);
-                visibility::decide(visibility, caller, &function.id, &function.spec).is_ok()
-            })
-        };
+        let subscribes = |function: &&Arc<Function>| receives(function, caller, event, path);
         let reaches = |external: &&ExternalTarget| {
             external.event == event && (external.visibility == Visibility::Public || self.is_of_own_namespace(caller))
         };
@@ -209,6 +219,29 @@ impl Events {
     }
 }
 
+/// Finds the subscribers that `caller` may publish to. If there is none, records a denial for each private one.
+fn find_subscribers(
+    connection: &Connection,
+    caller: &Caller,
+    event: &str,
+    path: &RequestPath<'_>,
+) -> Result<Subscribers, Rejection> {
+    let view = connection.core.gateway.table.view();
+    connection.core.gateway.events.subscribers(&view, caller, event, path).or_not_found().inspect_err(|_| {
+        let private = view.iter().filter(|function| receives(function, &Caller::Gateway, event, path));
+        private.for_each(|function| connection.record_denial(caller, function));
+    })
+}
+
+/// Returns whether `function` receives an event that `caller` publishes.
+fn receives(function: &Function, caller: &Caller, event: &str, path: &RequestPath<'_>) -> bool {
+    let mut matching = function.spec.subscribe_events.iter().filter(|subscription| subscription.event == event);
+    matching.any(|subscription| {
+        let visibility = visibility::of_event(&function.spec, subscription.visibility, path);
+        visibility::decide(visibility, caller, &function.id, &function.spec).is_ok()
+    })
+}
+
 impl ExternalTarget {
     fn new(target: &EventTarget) -> Self {
         let EventTarget { event, visibility, url } = target;
@@ -222,7 +255,7 @@ struct Publishing {
     stats: Arc<EventStats>,
     _permit: OwnedSemaphorePermit,
     /// Reserved once the subscribers are known.
-    _memory: Option<OwnedSemaphorePermit>,
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for Publishing {
@@ -237,6 +270,8 @@ enum DeliveryTarget {
     External(Arc<Endpoint>),
     /// The function has no replica, or waits for a dependency.
     Asleep(Arc<Function>),
+    /// The backlog of the function is too large for another event.
+    Overloaded(Arc<Function>),
 }
 
 struct Subscribers {
@@ -277,7 +312,7 @@ async fn publish(
     // Also for unknown events, so that response times do not distinguish them from private ones.
     let (caller, path) = (connection.caller(&head).await, call.path);
     if let Some(name) = &named {
-        let _some = events.subscribers(&gateway.table.view(), &caller, name, &path).or_not_found()?;
+        let _some = find_subscribers(connection, &caller, name, &path)?;
     }
     let is_structured = matches!(mode, Mode::Structured | Mode::Batch);
     let EventLimits { body_bytes, structured_bytes, .. } = events.limits;
@@ -298,8 +333,12 @@ async fn publish(
         None => only_type(found)?,
     };
     // Looked up again, since the body may have taken long.
-    let subscribers = events.subscribers(&gateway.table.view(), &caller, &name, &path).or_not_found()?;
-    publishing._memory = Some(events.reserve(&head, &payload, &subscribers)?);
+    let mut subscribers = find_subscribers(connection, &caller, &name, &path)?;
+    let overloaded = events.shed(&mut subscribers)?;
+    let kib = publishing.memory.insert(events.reserve(&head, &payload, &subscribers)?).num_permits();
+    for private in subscribers.functions.iter().filter(|function| !receives(function, &Caller::Outside, &name, &path)) {
+        gateway.proxy_warnings.check(&head.headers, &caller, &private.id);
+    }
 
     let preferences = Preferences::of(&head.headers);
     upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
@@ -314,26 +353,30 @@ async fn publish(
     let event =
         PublishedEvent { name: shown, publisher, sender, head, payload, began, counts, _publishing: publishing };
     let event = Rc::new(event);
-    let mut reports = fan_out(connection, &event, subscribers);
+    let mut reports = fan_out(connection, &event, kib, subscribers, overloaded);
     trace::end_send(trace, None);
     drop(event);
-    Ok(report::answer(&name, &caller, preferences, &mut reports).await)
+    Ok(report::answer(&name, &caller, gateway.hides_private, preferences, &mut reports).await)
 }
 
-/// Starts all deliveries. The channel closes after the last one.
+/// Starts all deliveries of an event that takes `kib` of memory. The channel closes after the last one.
 fn fan_out(
     connection: &Rc<Connection>,
     event: &Rc<PublishedEvent>,
+    kib: usize,
     subscribers: Subscribers,
+    overloaded: Vec<Arc<Function>>,
 ) -> mpsc::UnboundedReceiver<DeliveryReport> {
     let (sender, reports) = mpsc::unbounded_channel();
-    let launch = |target| {
-        delivery::start(&connection.core, Rc::clone(event), target, sender.clone(), connection.drain.clone());
+    let launch = |target, pending| {
+        delivery::start(&connection.core, Rc::clone(event), target, pending, sender.clone(), connection.drain.clone());
     };
     for function in subscribers.functions {
-        delivery::targets(function).into_iter().for_each(&launch);
+        let pending = Some(Rc::new(connection.core.gateway.events.backlogs.add(&function.id, kib)));
+        delivery::targets(function).into_iter().for_each(|target| launch(target, pending.clone()));
     }
-    subscribers.external.into_iter().map(DeliveryTarget::External).for_each(&launch);
+    overloaded.into_iter().for_each(|function| launch(DeliveryTarget::Overloaded(function), None));
+    subscribers.external.into_iter().for_each(|endpoint| launch(DeliveryTarget::External(endpoint), None));
     reports
 }
 

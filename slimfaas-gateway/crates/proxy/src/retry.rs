@@ -15,6 +15,7 @@ use crate::budget::body::Purpose;
 use crate::rejection::Side;
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Outbound};
+use crate::wake::WaitingRequest;
 use crate::{Core, Forwarded, forward};
 
 /// Largest body that is buffered for retries.
@@ -66,6 +67,9 @@ async fn attempts(
         let attempt = outbound.again();
         let result = forward(core, Arc::clone(&function), attempt, now, trace).await;
         let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else { return result };
+        // The function chooses the delay, during which the call holds a client's connection.
+        let waiting_max = core.gateway.limits.waiting_per_function;
+        let Ok(_waiting) = WaitingRequest::enter(&function, waiting_max) else { return result };
         // Releases the slot and the connection before the wait.
         drop(result);
         core.gateway.stats.retries.fetch_add(1, Ordering::Relaxed);

@@ -29,7 +29,7 @@ pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
 /// Starts the trace of a request. `parent` is the value of `traceparent`.
 pub(crate) fn begin(connection: &Connection, parent: Option<&HeaderValue>, path: &str, started: Instant) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
-    let is_inside = || !matches!(connection.known_caller(), Some(Caller::Outside | Caller::Page) | None);
+    let is_inside = || !connection.is_proxied(false) && connection.known_caller().is_some_and(|it| !it.is_external());
     tracer.begin(parent, path, started, is_inside)
 }
 

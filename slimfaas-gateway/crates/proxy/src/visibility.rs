@@ -6,7 +6,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::{PathRule, Trust, Visibility};
+use slimfaas_model::visibility::{ALL_WORKLOADS, PathRule, Trust, Visibility};
 use slimfaas_table::view::Function;
 
 use crate::pages::Untrusted;
@@ -54,6 +54,7 @@ pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) 
             workload.namespace == function.namespace
                 && *trust == Trust::Trusted
                 && !spec.excluded_callers.contains(&*workload.name)
+                && !spec.excluded_callers.contains(ALL_WORKLOADS)
         }
     }
 }
@@ -87,12 +88,12 @@ pub(crate) fn decide(
 /// # Errors
 ///
 /// Rejects cross-site pages as untrusted. Other denied callers get the same rejection as for an unknown function.
-pub fn authorize_private(caller: Caller, function: Option<Arc<Function>>) -> Result<Arc<Function>, Rejection> {
-    if caller == Caller::Page {
+pub fn authorize_private(caller: &Caller, function: Option<Arc<Function>>) -> Result<Arc<Function>, Rejection> {
+    if *caller == Caller::Page {
         return Err(Untrusted::Origin.into());
     }
     let function = function.ok_or(Rejection::NotFound)?;
-    match decide(Visibility::Private, &caller, &function.id, &function.spec) {
+    match decide(Visibility::Private, caller, &function.id, &function.spec) {
         Ok(_authorized) => Ok(function),
         Err(Denied) => Err(Rejection::NotFound),
     }

@@ -20,6 +20,10 @@ const BACKLOG: u32 = 4096;
 /// Idle time of an outbound connection before TCP keepalive probes start.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
+/// Unsent bytes at which a socket accepts no more (`TCP_NOTSENT_LOWAT`). By default, the kernel buffers up to 4 MiB for
+/// a peer that does not read, and cgroup v2 charges them to the container. Bytes in flight are not limited.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
 /// Opens a listener that shares its port with those of the other cores (`SO_REUSEPORT`).
 ///
 /// # Errors
@@ -39,8 +43,8 @@ pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-/// Sets options that accepted connections inherit: `TCP_NODELAY`, and a timeout of twice `idle` for peers that have
-/// disappeared or do not acknowledge data.
+/// Sets options that accepted connections inherit: `TCP_NODELAY`, a limit on unsent data, and a timeout of twice `idle`
+/// for peers that have disappeared or do not acknowledge data.
 ///
 /// # Errors
 ///
@@ -48,6 +52,7 @@ pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 pub fn prepare_accepted(listener: &std::net::TcpListener, idle: Duration) -> io::Result<()> {
     let socket = socket2::SockRef::from(listener);
     socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_tcp_keepalive(&keepalive(idle))?;
     socket.set_tcp_user_timeout(Some(idle * 2))
 }
@@ -124,8 +129,22 @@ pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStre
         .await
         .map_err(|_elapsed| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
     stream.set_nodelay(true)?;
-    socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive(KEEPALIVE_IDLE))?;
+    let socket = socket2::SockRef::from(&stream);
+    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    socket.set_tcp_keepalive(&keepalive(KEEPALIVE_IDLE))?;
     Ok(stream)
+}
+
+/// Connects without the identity that node agents give this process, so that guards treat it as an external caller.
+///
+/// # Errors
+///
+/// Fails if the connection fails.
+pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
+    use tokio::net::TcpSocket;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket2::SockRef::from(&socket).set_priority(slimfaas_ebpf::contract::ANONYMOUS_PRIORITY)?;
+    socket.connect(address).await
 }
 
 /// Waits for a response and drives its connection in the same task.

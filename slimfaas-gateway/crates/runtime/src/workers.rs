@@ -4,7 +4,8 @@
 use std::io;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::runtime::{self, Handle};
+use tokio::sync::{oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
 /// A set of named, supervised tasks. Dropping the set aborts them.
@@ -31,6 +32,17 @@ impl Workers {
     pub fn spawn(&mut self, name: impl Into<String>, work: impl Future<Output = io::Result<()>> + Send + 'static) {
         let task = self.tasks.spawn(work);
         self.names.push((task.id(), name.into()));
+    }
+
+    /// Spawns a worker, and thereby all its tasks, on `thread`.
+    pub fn spawn_on(
+        &mut self,
+        thread: &RuntimeThread,
+        name: impl Into<String>,
+        work: impl Future<Output = io::Result<()>> + Send + 'static,
+    ) {
+        let _entered = thread.handle.enter();
+        self.spawn(name, work);
     }
 
     /// Resolves when a worker ends before the process does. Without workers it never resolves.
@@ -86,6 +98,43 @@ impl Workers {
         let failure = WorkerFailure { worker, problem, is_panic };
         tracing::error!(worker = failure.worker, problem = failure.problem, "a worker failed");
         failure
+    }
+}
+
+/// A thread with its own runtime, which isolates its workers from the CPU time of others. Dropping it ends the thread.
+pub struct RuntimeThread {
+    handle: Handle,
+    stop: oneshot::Sender<()>,
+    stopped: oneshot::Receiver<()>,
+}
+
+impl RuntimeThread {
+    /// Starts a thread with this name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process is out of threads or file descriptors.
+    pub async fn start(name: &str) -> io::Result<Self> {
+        let (report, started) = oneshot::channel();
+        let ((stop, stopping), (running, stopped)) = (oneshot::channel::<()>(), oneshot::channel::<()>());
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _running = running;
+            match runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    report.send(Ok(runtime.handle().clone())).ok();
+                    runtime.block_on(stopping).ok();
+                    runtime.shutdown_timeout(ABORT_TIMEOUT);
+                }
+                Err(error) => drop(report.send(Err(error))),
+            }
+        })?;
+        Ok(Self { handle: started.await.map_err(io::Error::other)??, stop, stopped })
+    }
+
+    /// Drops the remaining tasks, and waits briefly for them and for blocking work.
+    pub async fn stop(self) {
+        drop(self.stop);
+        let _stuck = tokio::time::timeout(ABORT_TIMEOUT, self.stopped).await.is_err();
     }
 }
 
@@ -148,6 +197,16 @@ mod tests {
         });
         let failure = workers.failed().await;
         assert_eq!((&*failure.worker, failure.is_panic), ("parent", true));
+    }
+
+    #[tokio::test]
+    async fn a_worker_on_its_own_thread_runs_while_the_supervisor_blocks() {
+        let (thread, mut workers) = (RuntimeThread::start("other").await.unwrap(), Workers::default());
+        let (sender, receiver) = std::sync::mpsc::channel();
+        workers.spawn_on(&thread, "sender", async move { sender.send(()).map_err(io::Error::other) });
+        receiver.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert_eq!(workers.failed().await.worker, "sender");
+        thread.stop().await;
     }
 
     #[tokio::test(start_paused = true)]

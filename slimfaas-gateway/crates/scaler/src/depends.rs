@@ -3,6 +3,7 @@
 //! A function keeps everything awake that it depends on, directly or not. Functions that depend on each other in a
 //! cycle do not wait for each other, since none could ever start; the cycle is reported.
 
+use std::cell::LazyCell;
 use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -176,9 +177,10 @@ impl DependencyGraph {
         is_ready: impl Fn(&FunctionId) -> bool,
         other: impl Fn(&Dependency) -> Option<bool>,
     ) -> Option<Blocker> {
+        let is_circular = self.circular_with(id);
         self.functions.get(id)?.iter().find_map(|edge| {
             let kind = match self.function(edge) {
-                Some(function) if is_ready(function) || self.is_circular(id, function) => return None,
+                Some(function) if is_ready(function) || is_circular(function) => return None,
                 Some(_) => BlockerKind::Function,
                 None => match other(&edge.dependency) {
                     Some(true) => return None,
@@ -251,9 +253,10 @@ impl DependencyGraph {
         edge.workload.as_ref().filter(|workload| self.functions.contains_key(*workload))
     }
 
-    /// Returns whether `to`, on which `from` depends, depends on `from`.
-    pub(crate) fn is_circular(&self, from: &FunctionId, to: &FunctionId) -> bool {
-        to == from || self.dependents(from).contains(to)
+    /// Returns a test of whether a dependency of `from` depends on `from`. It searches the graph at most once.
+    pub(crate) fn circular_with(&self, from: &FunctionId) -> impl Fn(&FunctionId) -> bool {
+        let dependents = LazyCell::new(move || self.dependents(from));
+        move |to| to == from || dependents.contains(to)
     }
 }
 

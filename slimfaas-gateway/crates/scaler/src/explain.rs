@@ -315,9 +315,7 @@ impl ExplainInput<'_> {
 
     /// Explains why the pods will not be frozen although freezing is enabled.
     fn not_frozen(&self) -> String {
-        let Some(pods) = &self.frozen else { return String::new() };
-        let silence = (pods.unreported > 0).then_some("no node agent reports that it can freeze them");
-        match pods.obstacle.as_deref().or(silence) {
+        match self.frozen.as_ref().and_then(FrozenPods::why_not) {
             Some(obstacle) => format!(" Its pods are not frozen when idle: {}", sentence(obstacle)),
             None => String::new(),
         }

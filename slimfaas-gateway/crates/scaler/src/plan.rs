@@ -201,8 +201,10 @@ impl ScalePlan {
         self.functions.since_any_call = None;
         let mut due = std::mem::take(&mut self.due);
         let dependencies = due.iter().flat_map(|id| self.graph.dependencies(id)).cloned();
-        let dependencies: Vec<FunctionId> = dependencies.collect();
-        due.extend(dependencies);
+        // Unlike `collect`, `extend` does not buffer the duplicates, whose number can be quadratic.
+        let mut distinct = BTreeSet::new();
+        distinct.extend(dependencies);
+        due.append(&mut distinct);
         due.iter().filter_map(|id| self.decide_one(id, now, cluster)).collect()
     }
 
@@ -269,9 +271,10 @@ impl ScalePlan {
             let recheck = blocker.recheck();
             return Some((blocker, recheck));
         }
+        let is_circular = self.graph.circular_with(id);
         dependencies.find_map(|on| {
             let memory = self.functions.known.get(on)?;
-            (memory.is_asleep_or_waking(now) && !self.graph.is_circular(id, on)).then(|| {
+            (memory.is_asleep_or_waking(now) && !is_circular(on)).then(|| {
                 let dependency = Dependency::Workload(on.name.to_string());
                 (Blocker { dependency, kind: BlockerKind::Function }, memory.changes.starting(now))
             })

@@ -1,6 +1,7 @@
 //! Scrapes the metrics that the triggers of `SlimFaas/Scale` name, and evaluates them. Only the leader does; its scaler
-//! acts on the result.
+//! acts on the result. Queries and metrics are untrusted: the worker runs on its own thread, within a `budget`.
 
+mod budget;
 mod fetch;
 mod memory;
 pub mod reader;
@@ -8,65 +9,71 @@ pub mod reader;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use http::Uri;
 use parking_lot::Mutex;
 use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::{FunctionSpec, PodMetrics, ScaleSpec};
 use slimfaas_model::trigger::TriggerResult;
+use slimfaas_model::visibility::Trust;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::workers;
 use slimfaas_table::Table;
 use slimfaas_table::view::Function;
-use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::scraper::fetch::MetricsClient;
-use crate::scraper::memory::TriggerMemory;
+use crate::scraper::budget::{TriggerBudget, TriggerShare};
+use crate::scraper::fetch::{MetricsClient, MetricsFetchError, TIMEOUT};
+use crate::scraper::memory::{TriggerError, TriggerMemory};
 use crate::scraper::reader::SampleReader;
+use crate::triggers::samples::{SamplesFull, ScrapeError, ScrapeParser};
 use crate::{Authority, WakeHandle};
 
-const FOREIGN_SOURCE: &str = "only functions in the gateway's own namespace may have sources";
+const FOREIGN_SOURCE: &str = "only trusted functions in the gateway's own namespace may have sources";
 
-/// Maximum number of concurrent scrapes, over all functions.
-const CONCURRENCY_MAX: usize = 8;
+/// Minimum timeout of a scrape. Consecutive scrapes share [`TIMEOUT`], so that the first values are fresh at the end.
+const TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// Settings of the [`Scraper`].
+pub struct ScraperOptions {
+    /// The gateway's own namespace. Functions of others may have no sources, since other network policies apply there.
+    pub namespace: Arc<str>,
+    /// Scrape interval of functions whose annotation names none.
+    pub interval: Duration,
+    /// Memory for the stored samples of all functions, in bytes.
+    pub sample_bytes: usize,
+    /// Sources may have loopback addresses. In a pod, those belong to the gateway and its sidecars.
+    pub allows_loopback: bool,
+}
 
 /// The worker that scrapes and evaluates the triggers of all functions.
 pub struct Scraper {
     table: Arc<Table>,
     authority: Authority,
     wake: WakeHandle,
-    /// The gateway's own namespace. Other namespaces are untrusted: their targets are restricted to prevent SSRF.
-    namespace: Arc<str>,
-    /// Scrape interval of functions whose annotation names none.
-    interval: Duration,
-    /// The HTTP client; created lazily because it loads the system's CA certificates.
-    client: LazyLock<MetricsClient>,
-    requests: Semaphore,
-    /// Memory for samples in bytes, and the number of functions that share it equally.
-    sample_bytes: usize,
-    functions: AtomicUsize,
+    options: ScraperOptions,
+    client: MetricsClient,
+    budget: TriggerBudget,
     reader: SampleReader,
 }
 
+/// A source or a pod.
+struct ScrapeTarget<'a> {
+    source: Option<&'a str>,
+    pod: &'a str,
+    url: Uri,
+}
+
 impl Scraper {
-    /// Creates the worker. Only functions in `namespace` may have external sources; `interval` is the default scrape
-    /// interval, and `sample_bytes` the memory for the samples of all functions.
-    pub fn new(
-        table: Arc<Table>,
-        authority: Authority,
-        wake: WakeHandle,
-        namespace: Arc<str>,
-        interval: Duration,
-        sample_bytes: usize,
-    ) -> Self {
-        let (client, requests) = (LazyLock::new(MetricsClient::new as fn() -> _), Semaphore::new(CONCURRENCY_MAX));
-        let (functions, reader) = (AtomicUsize::new(0), SampleReader::default());
-        Self { table, authority, wake, namespace, interval, client, requests, sample_bytes, functions, reader }
+    /// Creates the worker.
+    pub fn new(table: Arc<Table>, authority: Authority, wake: WakeHandle, options: ScraperOptions) -> Self {
+        let (client, budget) = (MetricsClient::new(options.allows_loopback), TriggerBudget::new(options.sample_bytes));
+        Self { table, authority, wake, options, client, budget, reader: SampleReader::default() }
     }
 
     /// Returns a handle that reads the scraped samples.
@@ -101,7 +108,7 @@ impl Scraper {
                 }
                 generation = 0;
             }
-            scraper.functions.store(followed.len(), Ordering::Relaxed);
+            scraper.budget.divide_among(followed.len());
             tokio::select! {
                 biased; // stopping first
                 () = &mut stop => return,
@@ -128,7 +135,7 @@ impl Scraper {
             let changed = function.live.changed();
             let mut changed = pin!(changed);
             changed.as_mut().enable();
-            let interval = scale.scrape_interval.unwrap_or(self.interval);
+            let interval = scale.scrape_interval.unwrap_or(self.options.interval);
             if known.as_ref().is_none_or(|(spec, _)| !Arc::ptr_eq(spec, &function.spec)) {
                 let memory = self.reader.share(&id, TriggerMemory::new(&id, scale, interval));
                 known = Some((Arc::clone(&function.spec), memory));
@@ -137,13 +144,17 @@ impl Scraper {
             let began = clock::now();
             if function.replicas_requested == 0 && !(scale.from_zero && memory.lock().has_sources()) {
                 *function.live.triggers.lock() = Arc::default();
+                memory.lock().set_limit(0);
                 changed.await;
                 continue;
             }
-            memory.lock().set_limit(self.sample_bytes / self.functions.load(Ordering::Relaxed).max(1));
-            self.scrape(&function, scale, memory).await;
-            let result = memory.lock().evaluate(&function, scale, Tick::of(clock::now()));
+            let share = self.budget.share();
+            memory.lock().set_limit(share.sample_bytes);
+            self.scrape_all(self.targets(&function, scale, memory), memory, share).await;
+            let mut work = share.work;
+            let result = memory.lock().evaluate(&function, scale, Tick::of(clock::now()), &mut work);
             self.publish(&function, result);
+            self.budget.throttle(share.work - work).await;
             tokio::time::sleep_until(began + interval).await;
         }
     }
@@ -157,38 +168,61 @@ impl Scraper {
         }
     }
 
-    /// Reads all pods and sources of a function.
-    async fn scrape(&self, function: &Function, scale: &ScaleSpec, memory: &Mutex<TriggerMemory>) {
-        let may_have_sources = function.id.namespace == self.namespace;
-        for source in scale.sources.iter().filter(|_| !may_have_sources) {
-            memory.lock().record(Some(&source.name), "", Tick::of(clock::now()), Err(FOREIGN_SOURCE.to_owned()));
-        }
-        let pods = function.pods.iter().filter(|pod| pod.is_ready());
-        let pods = pods.filter_map(|pod| {
+    /// Lists the pods and sources that a function's triggers read, and records those that they must not read.
+    fn targets<'a>(
+        &self,
+        function: &'a Function,
+        scale: &'a ScaleSpec,
+        memory: &Mutex<TriggerMemory>,
+    ) -> Vec<ScrapeTarget<'a>> {
+        let mut memory = memory.lock();
+        let reads_pods = !memory.metrics(None).is_empty();
+        let pods = function.pods.iter().filter(|pod| reads_pods && pod.is_ready()).filter_map(|pod| {
             let url = pod.direct_url.as_ref().or(pod.url.as_ref())?;
-            Some((None, &*pod.name, pod_url(url, &function.spec.metrics)?))
+            Some(ScrapeTarget { source: None, pod: &pod.name, url: pod_url(url, &function.spec.metrics)? })
         });
-        let sources = scale
-            .sources
-            .iter()
-            .filter(|_| may_have_sources)
-            .map(|source| (Some(&*source.name), "", source.url.clone()));
-        let wanted = pods.chain(sources).filter_map(|(source, pod, url)| {
-            let metrics = memory.lock().metrics(source);
-            (!metrics.is_empty()).then_some((source, pod, url, metrics))
-        });
-        let requests = wanted.map(|(source, pod, url, metrics)| async move {
-            let _permit = self.requests.acquire().await;
-            let values = self.client.fetch(url, &metrics).await;
-            (source, pod, Tick::of(clock::now()), values)
-        });
-        for (source, pod, at, values) in futures::future::join_all(requests.collect::<Vec<_>>()).await {
-            let values = values.map_err(|error| error.to_string());
-            if let Err(error) = &values {
-                tracing::debug!(function = %function.id, source, pod, %error, "failed to read metrics");
+        let mut targets: Vec<ScrapeTarget<'a>> = pods.collect();
+        for source in &scale.sources {
+            let name = Some(&*source.name);
+            if function.id.namespace != self.options.namespace || function.spec.trust == Trust::Untrusted {
+                let error = TriggerError::Unavailable(FOREIGN_SOURCE.to_owned());
+                memory.record(name, "", Tick::of(clock::now()), Err(error));
+            } else if !memory.metrics(name).is_empty() {
+                targets.push(ScrapeTarget { source: name, pod: "", url: source.url.clone() });
             }
-            memory.lock().record(source, pod, at, values);
         }
+        targets
+    }
+
+    /// Scrapes the targets of one function within its share.
+    async fn scrape_all(&self, targets: Vec<ScrapeTarget<'_>>, memory: &Mutex<TriggerMemory>, share: TriggerShare) {
+        let concurrency = targets.len().clamp(1, share.requests);
+        let timeout = TIMEOUT.div_f64(targets.len().div_ceil(concurrency).max(1) as f64).max(TIMEOUT_MIN);
+        let mut running = FuturesUnordered::new();
+        for target in targets {
+            if running.len() == concurrency {
+                running.next().await;
+            }
+            running.push(self.scrape(target, memory, share.sample_bytes / concurrency, timeout));
+        }
+        while running.next().await.is_some() {}
+    }
+
+    /// Scrapes one target with at most `bytes` of memory, and records the result at once.
+    async fn scrape(&self, target: ScrapeTarget<'_>, memory: &Mutex<TriggerMemory>, bytes: usize, timeout: Duration) {
+        let ScrapeTarget { source, pod, url } = target;
+        let _permit = self.budget.requests.acquire().await;
+        let metrics = memory.lock().metrics(source);
+        let fetch = self.client.fetch(&url, source.is_some(), ScrapeParser::with_limit(&metrics, bytes), &self.budget);
+        let values = tokio::time::timeout(timeout, Box::pin(fetch)).await;
+        let values = values.unwrap_or(Err(MetricsFetchError::Timeout(timeout))).map_err(|error| {
+            tracing::debug!(source, pod, %error, "failed to read metrics");
+            match error {
+                MetricsFetchError::Content(ScrapeError::Full) => TriggerError::Full(SamplesFull),
+                error => TriggerError::Unavailable(error.to_string()),
+            }
+        });
+        memory.lock().record(source, pod, Tick::of(clock::now()), values);
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::sync::futures::Notified;
 use crate::edges::Callers;
 use crate::freezing::Freezing;
 use crate::permits::{PermitLedger, Permits};
+use crate::protection::Protection;
 use crate::start::{LastStart, StartTrace};
 use crate::work::WorkCounter;
 
@@ -87,6 +88,8 @@ pub struct Live {
     pub last_start: LastStart,
     /// Freezing decision and freezer states of the pods.
     pub freezing: Freezing,
+    /// State of the pods' guards, and denied callers.
+    pub protection: Mutex<Protection>,
     /// Request counts by caller.
     pub callers: Callers,
     /// Notifies requests that wait for an endpoint, at each change of the function.

@@ -47,6 +47,14 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Reports a problem that the function's owner must fix, if the cluster supports such reports.
     fn report_attention(&self, _function: &FunctionId, _text: &str) {}
+
+    /// Returns whether node agents can guard the pods of this cluster.
+    fn supports_guards(&self) -> bool {
+        false
+    }
+
+    /// Reports that the guard of a function's pods was restored (`is_guarded`) or lost.
+    fn report_protection(&self, _function: &FunctionId, _is_guarded: bool, _text: &str) {}
 }
 
 /// A change of a function's replicas.

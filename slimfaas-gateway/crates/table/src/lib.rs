@@ -7,12 +7,14 @@
 //!
 //! - [`view`] and [`pod`]: the immutable state that readers see;
 //! - [`activity`], [`edges`] and [`start`]: the counters that outlive views;
+//! - [`agents`] and [`protection`]: the reports of node agents, and denied callers;
 //! - [`permits`] and [`deliveries`]: concurrency limits;
 //! - [`cluster`] and [`wake`]: the traits that orchestrators and the scaler implement;
 //! - [`probe`]: readiness and health probes.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
+pub mod agents;
 pub mod cluster;
 pub mod deliveries;
 pub mod edges;
@@ -20,6 +22,7 @@ mod freezing;
 pub mod permits;
 pub mod pod;
 pub mod probe;
+pub mod protection;
 pub mod reachability;
 pub mod start;
 mod transfer;
@@ -29,13 +32,14 @@ mod work;
 
 use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -45,6 +49,7 @@ use slimfaas_runtime::clock::{self, Instant, Tick};
 use tokio::sync::{Notify, watch};
 
 use crate::activity::Live;
+use crate::agents::NodeAgents;
 use crate::permits::Gateways;
 use crate::pod::Pod;
 use crate::start::StartPhase;
@@ -90,12 +95,17 @@ pub trait CallerIndex: Send + Sync + 'static {
 /// Maps identities that the kernel has authenticated to callers. Must not block: it runs for every request to a private
 /// path.
 pub trait IdentityIndex: Send + Sync + 'static {
-    /// Returns the caller with this identity, or [`Caller::Outside`] if it is unknown.
-    fn caller(&self, identity: u32) -> Caller;
+    /// Returns the caller with this workload digest, or [`Caller::Outside`] if it is unknown.
+    fn caller(&self, workload: NameDigest) -> Caller;
+
+    /// Returns the node of the pod with this address, or `None` unless exactly one known pod has it.
+    fn node_of(&self, address: IpAddr) -> Option<Arc<str>>;
 }
 
 /// The current functions, published as immutable [`View`]s.
 pub struct Table {
+    /// The node agents that report on the functions' pods.
+    pub agents: NodeAgents,
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
     /// Number of changes so far.
@@ -132,6 +142,7 @@ impl Table {
     pub fn new(own_namespace: &str) -> Arc<Self> {
         let (functions, changed, pairs) = Default::default();
         Arc::new(Self {
+            agents: NodeAgents::default(),
             entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole() }),
             view: ArcSwap::from_pointee(View::new(own_namespace)),
             generation: watch::Sender::new(0),
@@ -311,13 +322,20 @@ impl Entry {
         let mut ready: Vec<Arc<Endpoint>> = Vec::new();
         for pod in &self.report.pods {
             let Some(url) = pod.url.as_ref().filter(|_| pod.is_ready()) else { continue };
-            let protocol = self.report.spec.protocol;
+            let FunctionSpec { protocol, closes_after_body, .. } = *self.report.spec;
             let direct_url = pod.direct_url.as_ref().unwrap_or(url);
-            let same = |e: &&Arc<Endpoint>| e.url == *url && e.direct().url == *direct_url && e.protocol == protocol;
+            let same = |e: &&Arc<Endpoint>| {
+                (&e.url, &e.direct().url) == (url, direct_url)
+                    && (e.protocol, e.closes_after_body) == (protocol, closes_after_body)
+            };
             let endpoint = match self.endpoints.get(&pod.name).filter(same) {
                 Some(endpoint) => Arc::clone(endpoint),
                 None => {
-                    let new = |url| Endpoint::new(&pod.name, url, protocol);
+                    let new = |url| {
+                        let mut endpoint = Endpoint::new(&pod.name, url, protocol);
+                        endpoint.closes_after_body = closes_after_body;
+                        endpoint
+                    };
                     let mut endpoint = new(url.clone());
                     endpoint.direct = pod.direct_url.clone().map(new).map(Arc::new);
                     Arc::new(endpoint)

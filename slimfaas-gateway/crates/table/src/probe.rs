@@ -11,6 +11,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::clock;
 use slimfaas_runtime::net::{self, TcpStream};
+use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
 use crate::view::Address;
@@ -56,6 +57,12 @@ const FAILURES_MAX: u32 = 3;
 /// Connect timeout while a pod starts. A SYN lost before the pod's network is up would otherwise cost one second, the
 /// kernel's first retransmission timeout.
 const START_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Maximum bytes that a probe reads, including interim responses and HTTP/2 frames.
+const RESPONSE_BYTES_MAX: u64 = 32 << 10;
+
+/// HTTP/2 stream window in bytes. It keeps a large body from exceeding [`RESPONSE_BYTES_MAX`].
+const STREAM_WINDOW: u32 = 1024;
 
 /// The reason why a probe failed.
 #[derive(Debug, thiserror::Error)]
@@ -194,7 +201,8 @@ async fn get(
     };
     let request = request.header(header::USER_AGENT, "slimfaas-probe").body(Empty::<Bytes>::new());
     let request = request.map_err(|_not_a_uri| Unhealthy::Path)?;
-    let io = TokioIo::new(stream);
+    let (reader, writer) = stream.into_split();
+    let io = TokioIo::new(tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer));
     let response = match protocol {
         UpstreamProtocol::Http1 => {
             let (mut sender, connection) =
@@ -202,7 +210,8 @@ async fn get(
             net::drive(sender.send_request(request), connection).await
         }
         UpstreamProtocol::H2c => {
-            let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
+            let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+            let handshake = builder.initial_stream_window_size(STREAM_WINDOW).handshake(io);
             let (mut sender, connection) = handshake.await.map_err(Unhealthy::Protocol)?;
             net::drive(sender.send_request(request), connection).await
         }
@@ -216,7 +225,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use slimfaas_runtime::net::TcpListener;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncWriteExt;
     use tokio::net::TcpSocket;
     use tokio::task::JoinSet;
 

@@ -166,6 +166,8 @@ pub struct Endpoint {
     pub reachability: Mutex<Reachability>,
     /// HTTP version that the pod speaks.
     pub protocol: UpstreamProtocol,
+    /// HTTP/1.1 connections are not reused after a request with a body.
+    pub closes_after_body: bool,
     /// The `Host` header of requests to it.
     pub authority: HeaderValue,
     /// Requests that hold a slot; only the proxy changes it.
@@ -194,6 +196,7 @@ impl Endpoint {
             direct: None,
             reachability: Mutex::default(),
             protocol,
+            closes_after_body: false,
             authority,
             in_flight: AtomicU32::new(0),
             permits: Permits::default(),

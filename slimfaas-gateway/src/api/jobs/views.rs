@@ -8,6 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, EnvVar, Resources, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::RunEnd;
@@ -15,6 +16,7 @@ use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase}
 use slimfaas_table::cluster::jobs::RunName;
 use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
 
+use crate::api::access::Audience;
 use crate::jobs::actions::in_order;
 use crate::jobs::definitions::Definition;
 use crate::jobs::handle::Jobs;
@@ -157,7 +159,7 @@ struct RunningJob {
 }
 
 /// All jobs by name.
-pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView) -> Vec<JobStatus> {
+pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) -> Vec<JobStatus> {
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
     let mut runs: BTreeMap<&FunctionId, Vec<(RunId, &JobRun)>> = BTreeMap::new();
     for (id, run) in in_order(view) {
@@ -165,9 +167,16 @@ pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView) -> Vec<JobStatus> {
     }
     let status_of = |(id, definition): (FunctionId, Definition)| {
         let runs = runs.get(&id).map_or(&[][..], Vec::as_slice);
-        job_status(jobs, &id, &definition, view, runs, &seen)
+        let mut status = job_status(jobs, &id, &definition, view, runs, &seen);
+        if audience.sees_private_jobs(&id.namespace) {
+            return Some(status);
+        }
+        // A public job may depend on private functions.
+        (status.depends_on, status.problems) = (Vec::new(), Vec::new());
+        status.schedules.iter_mut().for_each(|schedule| schedule.depends_on.clear());
+        (definition.spec.visibility == Visibility::Public).then_some(status)
     };
-    jobs.definitions.all().into_iter().map(status_of).collect()
+    jobs.definitions.all().into_iter().filter_map(status_of).collect()
 }
 
 fn job_status(

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use super::object::{Age, EdgeRow, FunctionRow, GatewayRow, QueueRow, Summary};
 use super::rates::{Covered, RecentCalls, RecentRequests, rounded};
+use crate::api::access::Audience;
 use crate::api::jobs::views::{self, JobStatus};
 use crate::history::{History, ReplicaStep};
 use crate::jobs::handle::Jobs;
@@ -52,8 +53,8 @@ pub(crate) struct StatusSources {
     /// The current peers; `None` if this gateway runs alone.
     pub peers: Option<watch::Receiver<Arc<[Peer]>>>,
     pub silence: Option<PeerSilence>,
-    /// Returns the method by which this gateway identifies callers.
-    pub callers: fn() -> &'static str,
+    /// The method by which this gateway identifies callers without a node agent.
+    pub callers: &'static str,
     /// Size in bytes of the store's volume.
     pub volume_bytes: Option<u64>,
     /// True if there is a dashboard.
@@ -182,10 +183,12 @@ impl StatusCollector {
     fn function(&self, function: &Arc<Function>, queue: Option<QueueRow>) -> FunctionRow {
         let (id, live) = (&function.id, &function.live);
         let unmet = self.unmet.value.iter().filter(|(of, _)| of == id);
+        let protection = live.protection.lock().generation();
         FunctionRow {
             now: clock::unix_millis(),
             verdict: self.sources.history.verdict(function),
             unmet: unmet.map(|(_, problem)| problem.clone()).collect(),
+            protection,
             in_flight: live.in_flight(),
             waiting: live.waiting(),
             rates: self.requests.get(id).map(|recent| recent.rates(self.covered)).unwrap_or_default(),
@@ -246,7 +249,7 @@ impl StatusCollector {
                 && !self.jobs.is_older_than(JOBS_EVERY, now);
             // An unavailable store keeps its last status.
             if !is_known && let Some(view) = jobs.store.try_read(Store::jobs) {
-                self.jobs.set(views::status(jobs, &view).into(), now);
+                self.jobs.set(views::status(jobs, &view, &Audience::Unrestricted).into(), now);
                 (self.jobs_version, self.jobs_runs) = (version, runs);
             }
         }
@@ -292,7 +295,10 @@ impl StatusCollector {
             log: role.as_ref().map(|role| role.last_log),
             behind: role.as_ref().map(|role| role.last_log.saturating_sub(role.last_applied)),
             disk_used: status.as_ref().and_then(|status| self.disk_used(status)),
-            callers: Some((sources.callers)()),
+            callers: match sources.table.agents.kernel_identifies_callers() {
+                Some(true) => Some("kernel"),
+                Some(false) | None => Some(sources.callers),
+            },
             silent_seconds: Some(0),
             store_problems: problems(status.as_ref()),
             is_ready: true,

@@ -50,6 +50,8 @@ pub(super) struct FunctionRow {
     pub(super) verdict: Explanation,
     /// Problems with its dependencies.
     pub(super) unmet: Vec<Problem>,
+    /// Generation of the protection status and the denials. A changed row makes the dashboard load them again.
+    pub(super) protection: u64,
     pub(super) in_flight: u32,
     pub(super) waiting: u32,
     pub(super) rates: RequestRates,
@@ -74,6 +76,7 @@ impl PartialEq for FunctionRow {
                 == (other.verdict.state, &other.verdict.text, other.verdict.since)
             && is_close
             && self.unmet == other.unmet
+            && self.protection == other.protection
             && (self.in_flight, self.waiting, self.rates) == (other.in_flight, other.waiting, other.rates)
             && (self.cold_start, &self.steps, &self.queue) == (other.cold_start, &other.steps, &other.queue)
     }

@@ -58,6 +58,7 @@ fn reading() -> StatusReading {
         now: NOW,
         verdict: Explanation { state, concern: None, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
         unmet: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
+        protection: 0,
         in_flight: 5,
         waiting: 0,
         rates: RequestRates { per_second: 118.2, error_ratio: 0.001, p95_ms: Some(41) },
@@ -144,7 +145,7 @@ impl Scene {
             name: "slimfaas-0".into(),
             peers: None,
             silence: None,
-            callers: || "none",
+            callers: "none",
             volume_bytes: None,
             has_pages: true,
         };

@@ -47,7 +47,34 @@ struct HistoryResponse {
     state: String,
     reason: String,
     cold_start: Option<ColdStartTimings>,
+    protection: Option<ProtectionText>,
+    #[serde(default)]
+    denied: Vec<DeniedEntry>,
     entries: Vec<Entry>,
+    #[serde(default)]
+    triggers: Vec<TriggerEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TriggerEntry {
+    name: String,
+    problem: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ProtectionText {
+    message: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DeniedEntry {
+    at: u64,
+    count: u64,
+    caller: String,
+    reason: String,
 }
 
 #[derive(Deserialize)]
@@ -70,7 +97,7 @@ struct PhaseTiming {
 #[serde(rename_all = "PascalCase")]
 struct Entry {
     at: u64,
-    count: u32,
+    count: u64,
     text: String,
     details: Option<String>,
 }
@@ -135,6 +162,20 @@ impl Page {
         let state = history.state.to_lowercase();
         let mut text = format!("{} {} {state}\n", self.paint(symbol, color), self.paint(name, 1));
         wrap(&history.reason, "  ", &mut text);
+        let failing = history.triggers.iter().filter_map(|trigger| Some((&trigger.name, trigger.problem.as_ref()?)));
+        for (trigger, problem) in failing.take(ENTRIES_SHOWN) {
+            wrap(&format!("Trigger {trigger} has no value: {problem}."), "  ", &mut text);
+        }
+        if let Some(protection) = &history.protection {
+            text.push_str("\nProtection\n");
+            wrap(&protection.message, "  ", &mut text);
+        }
+        if !history.denied.is_empty() {
+            text.push_str("\nDenied callers\n");
+        }
+        for DeniedEntry { at, count, caller, reason } in &history.denied {
+            text.push_str(&self.event(*at, &format!("{caller}: {reason}"), *count));
+        }
         if let Some(start) = &history.cold_start {
             text.push_str(&self.waterfall(start));
         }
@@ -142,13 +183,18 @@ impl Page {
             text.push_str("\nWhat happened\n");
         }
         for entry in history.entries.iter().take(ENTRIES_SHOWN) {
-            let count = if entry.count > 1 { format!(" ({} times)", entry.count) } else { String::new() };
             let details = entry.details.as_ref().map_or_else(String::new, |details| format!(": {details}"));
-            let mut lines = String::new();
-            wrap(&format!("{}{details}{count}", entry.text), &" ".repeat(20), &mut lines);
-            text.push_str(&format!("  {:>13} ago {}", self.age(entry.at), lines.trim_start()));
+            text.push_str(&self.event(entry.at, &format!("{}{details}", entry.text), entry.count));
         }
         text
+    }
+
+    /// Renders an event that occurred `count` times, last `at` Unix milliseconds.
+    fn event(&self, at: u64, text: &str, count: u64) -> String {
+        let count = if count > 1 { format!(" ({count} times)") } else { String::new() };
+        let mut lines = String::new();
+        wrap(&format!("{text}{count}"), &" ".repeat(20), &mut lines);
+        format!("  {:>13} ago {}", self.age(at), lines.trim_start())
     }
 
     /// Renders a cold start as a waterfall chart, with one bar for each phase that took time.
@@ -192,10 +238,10 @@ fn time(milliseconds: f64) -> String {
 /// Appends `text`, wrapped at [`WIDTH`] columns.
 fn wrap(text: &str, indent: &str, out: &mut String) {
     let mut width = WIDTH;
-    for word in text.split_whitespace() {
+    for (index, word) in text.split_whitespace().enumerate() {
         let length = word.chars().count() + 1;
         if width + length > WIDTH {
-            if width < WIDTH {
+            if index > 0 {
                 out.push('\n');
             }
             out.push_str(indent);
@@ -238,6 +284,9 @@ mod tests {
                     part("listening", 300.0),
                 ],
             }),
+            triggers: Vec::new(),
+            protection: None,
+            denied: Vec::new(),
             entries: vec![
                 entry(600_000, 1, "Scaled from 0 to 1", Some("a request waits for it")),
                 entry(100_000, 12, "Image registry.example.com/team/reports:2.4 not found, as far as is known.", None),

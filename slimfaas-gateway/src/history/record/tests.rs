@@ -1,4 +1,5 @@
 use slimfaas_model::address::{Address, BaseUrl};
+use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_runtime::clock;
 use slimfaas_scaler::decide::Reason;
@@ -175,4 +176,17 @@ fn enforces_its_limits() {
     record.forget_until(u64::MAX);
     assert_eq!((record.entries.len(), record.steps.len()), (0, 1));
     assert_eq!(record.bytes(), size_of::<ReplicaStep>());
+}
+
+#[test]
+fn keeps_why_a_pod_was_not_frozen() {
+    let mut fixture = Fixture::new();
+    fixture.report.spec = Arc::new(FunctionSpec { freeze_for: Some(Duration::MAX), ..FunctionSpec::default() });
+    fixture.pass(1, &[PodState::Ready], wants(1, Reason::Frozen));
+    let function = fixture.table.view().function(&fixture.report.id).cloned().unwrap();
+    let unfit = FreezeState::Unfit("it uses devices".to_owned());
+    function.live.freezing.report("catalog-0", unfit, clock::Tick::of(clock::now()));
+    fixture.pass(1, &[PodState::Ready], wants(0, Reason::Idle));
+    fixture.pass(0, &[], wants(0, Reason::Idle));
+    assert_eq!(fixture.texts(), ["Not frozen (it uses devices)", "Scaled from 1 to 0 (it is not in use)"]);
 }

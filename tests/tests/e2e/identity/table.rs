@@ -72,13 +72,19 @@ pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
             )?;
         }
     }
-    // Only gateways and agents may connect to the peer port.
+    ensure!(wrong.is_empty(), "with {forwarded} as its origin:\n{}", wrong.join("\n"));
+    Ok(())
+}
+
+/// Checks that no caller reaches the peer port, which is for the gateways of one installation.
+pub(super) fn check_peer_ports(topology: &mut Topology) -> Result<()> {
+    let mut wrong = Vec::new();
     for node in 0..2 {
         let peer_port = topology.gateway_pod(node)?.at(3262);
         let name = format!("peer port {node}");
         column(topology, &name, &[NO; CALLERS.len()], peer_port, [peer_port; 2], "/ -", &mut wrong)?;
     }
-    ensure!(wrong.is_empty(), "with {forwarded} as its origin:\n{}", wrong.join("\n"));
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,11 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_tests::http1::Connection;
-use slimfaas_tests::report;
+use slimfaas_tests::manifests::deploy;
 
 use crate::e2e::actor::Actor;
-use crate::e2e::cluster::{TIMEOUT, wait};
-use crate::e2e::fixture::{Fixture, Install, cluster_cgroup, in_agents, pod_cgroup};
+use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};
+use crate::e2e::fixture::{Fixture, Install};
+use crate::e2e::pods::PodInfo;
 
 /// Kinds of callers. `watched` and `foreign` are pods of other namespaces, of which the gateway watches the first;
 /// `node` is a process of a node outside every pod, and `outside` a process of another machine.
@@ -44,6 +45,8 @@ const FUNCTIONS: &[(&str, &[(&str, &str)])] = &[
 
 pub(super) struct Topology {
     pub(super) callers: Vec<CallerActor>,
+    watched: Fixture,
+    foreign: Fixture,
     pub(super) fixture: Fixture,
     nodes: [String; 2],
     /// The cgroup of all processes of the cluster.
@@ -57,15 +60,6 @@ pub(super) struct CallerActor {
     pub(super) actor: Actor,
 }
 
-#[derive(Clone, Debug)]
-pub(super) struct PodInfo {
-    pub(super) address: IpAddr,
-    pub(super) restarts: u64,
-    pub(super) ready: bool,
-    node: String,
-    uid: String,
-}
-
 #[derive(Clone, Copy)]
 pub(super) struct ServiceAddresses {
     pub(super) inside: SocketAddr,
@@ -73,53 +67,25 @@ pub(super) struct ServiceAddresses {
     pub(super) outside: [SocketAddr; 2],
 }
 
-impl PodInfo {
-    pub(super) fn at(&self, port: u16) -> SocketAddr {
-        SocketAddr::new(self.address, port)
-    }
-
-    fn of(pod: &Value) -> Option<Self> {
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let container = &pod["status"]["containerStatuses"][0];
-        if !pod["metadata"]["deletionTimestamp"].is_null() {
-            return None;
-        }
-        Some(Self {
-            address: pod["status"]["podIP"].as_str()?.parse().ok()?,
-            restarts: container["restartCount"].as_u64()?,
-            ready: container["ready"].as_bool()?,
-            node: text(&pod["spec"]["nodeName"])?,
-            uid: text(&pod["metadata"]["uid"])?,
-        })
-    }
-}
-
 impl Topology {
     /// Deploys everything and waits until the policy is enforced. Returns `None` if the test is skipped.
     pub(super) fn deploy(test: &str) -> Result<Option<Self>> {
-        let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
-        let in_pod = in_agents(&cgroup)?;
-        let install = Install { replicas: 2, agents_cgroup: Some(&in_pod), ..Install::default() };
-        let Some(fixture) = Fixture::install(test, &install)? else { return Ok(None) };
-        let listed = fixture.cluster.nodes()?;
-        let items = listed["items"].as_array().into_iter().flatten();
-        let names = items.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect::<Vec<_>>();
-        let nodes: [String; 2] = names.try_into().ok().context("the cluster needs two nodes")?;
+        let Some(fixture) = Fixture::with_agents(test, &[])? else { return Ok(None) };
+        let other = |name: &str| Fixture::empty(name, ClusterAccess::Shared)?.context("the cluster is unavailable");
+        let (watched, foreign) = (other("watched")?, other("foreign")?);
+        // RBAC comes first: the gateway is not ready until it has listed all namespaces that it watches.
+        let rbac = fs::read_to_string(deploy().join("kustomize/components/namespaces/functions/rbac.yaml"))?;
+        watched.apply(&rbac.replace("namespace: default", &format!("namespace: {}", fixture.namespace)))?;
+        let env = &[("SlimFaas__Namespaces", watched.namespace.as_str())];
+        let fixture = fixture.with_gateway(&Install { replicas: 2, env, ..Install::default() })?;
+        let (nodes, cgroup) = (fixture.cluster.two_nodes()?, fixture.agents().cgroup.clone());
         let host = ExternalHost::connect()?;
-        let mut topology = Self { callers: Vec::new(), fixture, nodes, cgroup, _external_host: host };
-        topology.populate()?;
+        let mut topology = Self { callers: Vec::new(), watched, foreign, fixture, nodes, cgroup, _external_host: host };
+        topology.populate().with_context(|| topology.fixture.logs())?;
         Ok(Some(topology))
     }
 
     fn populate(&mut self) -> Result<()> {
-        for namespace in [self.namespace_of("watched"), self.namespace_of("foreign")] {
-            self.fixture.cluster.kubectl(&["create", "namespace", &namespace])?;
-        }
-        let watched = self.namespace_of("watched");
-        self.let_gateway_watch(&watched)?;
-        // RBAC comes first: the gateway is not ready until it has listed all namespaces that it watches.
-        self.fixture.kubectl(&["set", "env", "statefulset/slimfaas", &format!("SlimFaas__Namespaces={watched}")])?;
-        self.fixture.wait_ready("slimfaas", 2)?;
         for (name, annotations) in FUNCTIONS {
             self.apply_workload(name, annotations, false)?;
         }
@@ -129,7 +95,6 @@ impl Topology {
         self.apply_workload("host-network", &[], true)?;
         let node_port = r#"{"spec": {"type": "NodePort"}}"#;
         self.fixture.kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
-        self.wait_agents()?;
         for node in 0..2 {
             for kind in CALLERS {
                 let actor = self.caller_of(kind, node).with_context(|| format!("{kind} of node {node}"))?;
@@ -143,7 +108,7 @@ impl Topology {
         match kind {
             // The network of the node itself, which its host-network pod is in too.
             "node" => {
-                let (_, network) = self.process_of(&self.pod("host-network", node)?)?;
+                let (_, network) = self.pod("host-network", node)?.container(&self.cgroup)?;
                 Actor::start_at(&network, &self.cgroup.join("system"))
             }
             // No process of the cluster.
@@ -154,13 +119,12 @@ impl Topology {
 
     /// Starts an actor in a pod.
     pub(super) fn enter(&self, pod: &PodInfo) -> Result<Actor> {
-        let (cgroup, network) = self.process_of(pod)?;
-        Actor::start_at(&network, &cgroup)
+        pod.enter(&self.cgroup)
     }
 
     /// Starts an actor for raw packets in a pod, and drops the resets with which its kernel would abort them.
     pub(super) fn attacker(&self, pod: &PodInfo) -> Result<Actor> {
-        let (_, network) = self.process_of(pod)?;
+        let (_, network) = pod.container(&self.cgroup)?;
         let rules =
             "table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}";
         let network = format!("--net={}", network.display());
@@ -170,40 +134,12 @@ impl Topology {
         self.enter(pod)
     }
 
-    /// A container's cgroup, and its network namespace.
-    fn process_of(&self, pod: &PodInfo) -> Result<(PathBuf, PathBuf)> {
-        let dir = pod_cgroup(&self.cgroup, &pod.uid).context("the pod has no cgroup")?;
-        for entry in fs::read_dir(&dir)? {
-            let path = entry?.path();
-            let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
-            if let Some(process) = processes.lines().next() {
-                return Ok((path, PathBuf::from(format!("/proc/{process}/ns/net"))));
-            }
-        }
-        anyhow::bail!("no process is in {}", dir.display())
-    }
-
-    fn namespace_of(&self, workload: &str) -> String {
+    fn namespace_of(&self, workload: &str) -> &Fixture {
         match workload {
-            "watched" | "foreign" => format!("e2e-{workload}-{}", std::process::id()),
-            _ => self.fixture.namespace.clone(),
+            "watched" => &self.watched,
+            "foreign" => &self.foreign,
+            _ => &self.fixture,
         }
-    }
-
-    /// Grants the gateway the same permissions in `namespace` as in its own, except for the Lease.
-    fn let_gateway_watch(&self, namespace: &str) -> Result<()> {
-        let role = self.fixture.get("role", "slimfaas")?;
-        let rules: Vec<&Value> = role["rules"].as_array().context("rules")?.iter().collect();
-        let rules: Vec<_> = rules.into_iter().filter(|rule| rule["apiGroups"][0] != "coordination.k8s.io").collect();
-        let name = json!({"name": "slimfaas", "namespace": namespace});
-        let api = "rbac.authorization.k8s.io";
-        let account = json!({"kind": "ServiceAccount", "name": "slimfaas", "namespace": self.fixture.namespace});
-        let all = json!({"apiVersion": "v1", "kind": "List", "items": [
-            {"apiVersion": format!("{api}/v1"), "kind": "Role", "metadata": name, "rules": rules},
-            {"apiVersion": format!("{api}/v1"), "kind": "RoleBinding", "metadata": name, "subjects": [account],
-             "roleRef": {"apiGroup": api, "kind": "Role", "name": "slimfaas"}},
-        ]});
-        self.fixture.cluster.apply(namespace, &all.to_string())
     }
 
     /// Applies a Deployment with a pod on each node, and its Service.
@@ -244,12 +180,11 @@ impl Topology {
              "spec": {"replicas": 2, "selector": {"matchLabels": labels}, "template": pod}},
             {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": service},
         ]});
-        self.fixture.cluster.apply(&self.namespace_of(name), &all.to_string())
+        self.namespace_of(name).apply(&all.to_string())
     }
 
     fn list(&self, workload: &str, selector: &str) -> Result<Vec<PodInfo>> {
-        let namespace = self.namespace_of(workload);
-        Ok(self.fixture.cluster.list(&namespace, "pods", selector)?.iter().filter_map(PodInfo::of).collect())
+        Ok(self.namespace_of(workload).list("pods", selector)?.iter().filter_map(PodInfo::of).collect())
     }
 
     /// Waits for the workload's ready pod on a node.
@@ -268,31 +203,12 @@ impl Topology {
         self.ready_pod("slimfaas", "app.kubernetes.io/name=slimfaas", node)
     }
 
-    pub(super) fn agents(&self) -> Result<Vec<PodInfo>> {
-        self.list("slimfaas-agent", "app.kubernetes.io/component=agent")
-    }
-
-    pub(super) fn agent_of(&self, node: usize) -> Result<PodInfo> {
-        let agents = self.agents()?;
-        agents.into_iter().find(|agent| agent.node == self.nodes[node]).context("the node has no agent")
-    }
-
-    pub(super) fn wait_agents(&self) -> Result<()> {
-        let outcome = wait("an agent is ready on each node", TIMEOUT, || {
-            let agents = self.agents()?;
-            Ok((agents.len() == 2 && agents.iter().all(|agent| agent.ready)).then_some(()))
-        });
-        let selector = "--selector=app.kubernetes.io/component=agent";
-        outcome.with_context(|| {
-            let logs = self.fixture.kubectl(&["logs", selector, "--tail=20", "--prefix"]);
-            let described = self.fixture.kubectl(&["describe", "pods", selector]);
-            format!("{}\n{}", logs.unwrap_or_default(), described.unwrap_or_default())
-        })
-    }
-
-    /// Waits until the agents enforce the policy. They start once the connections of all gateways are tagged.
+    /// Waits until the agents enforce the policy, and report to both gateways.
     fn wait_guarded(&mut self) -> Result<()> {
         for node in 0..2 {
+            wait("the kernel identifies the gateway's callers", TIMEOUT, || {
+                Ok(self.ask(self.gateway_pod(node)?.at(5000), "/ready")?.contains("by the kernel").then_some(()))
+            })?;
             let command = format!("get {} {PATH} -", self.pod("private", node)?.at(8080));
             let by_gateway = format!("get {} /function/private{PATH} -", self.fixture.address);
             for (kind, command, expected) in [
@@ -353,73 +269,11 @@ impl Topology {
         Ok(())
     }
 
-    /// Kills the agent process of a pod.
-    pub(super) fn kill(&self, pod: &PodInfo) -> Result<()> {
-        let dir = pod_cgroup(&self.cgroup, &pod.uid).context("the pod has no cgroup")?;
-        for entry in fs::read_dir(&dir)? {
-            let path = entry?.path().join("cgroup.procs");
-            for process in fs::read_to_string(path).unwrap_or_default().lines() {
-                let name = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
-                if name.starts_with("slimfaas-agent") {
-                    let id = rustix::process::Pid::from_raw(process.parse()?).context("a process")?;
-                    return Ok(rustix::process::kill_process(id, rustix::process::Signal::KILL)?);
-                }
-            }
-        }
-        anyhow::bail!("no agent runs in {}", dir.display())
-    }
-
     /// Sends a request from this machine, to which the status ports are open.
     pub(super) fn ask(&self, address: SocketAddr, path: &str) -> Result<String> {
         let mut connection = Connection::open_within(address, Duration::from_secs(5))?;
         connection.send(format!("GET {path} HTTP/1.1\r\nhost: identity\r\nconnection: close\r\n\r\n"))?;
         Ok(connection.answer()?.text())
-    }
-
-    pub(super) fn get_from_gateway(&self, path: &str) -> Result<String> {
-        self.ask(self.gateway_pod(0)?.at(5000), path)
-    }
-
-    /// Uninstalls the agents as documented: deletes them, then runs `detach` on each node with the same permissions.
-    pub(super) fn remove_agents(&self) -> Result<()> {
-        let agents = self.fixture.get("daemonset", "slimfaas-agent")?;
-        self.fixture.kubectl(&["delete", "daemonset", "slimfaas-agent", "--wait=true"])?;
-        wait("no agent runs", TIMEOUT, || Ok(self.agents()?.is_empty().then_some(())))?;
-        let labels = json!({"app": "detach"});
-        let mut pod = agents["spec"]["template"].clone();
-        pod["metadata"] = json!({"labels": labels});
-        let mut detach = pod["spec"]["containers"][0].clone();
-        detach["command"] = json!(["slimfaas-agent", "detach"]);
-        for key in ["ports", "readinessProbe", "livenessProbe"] {
-            detach.as_object_mut().context("a container")?.remove(key);
-        }
-        pod["spec"]["initContainers"] = json!([detach]);
-        pod["spec"]["containers"] =
-            json!([{"name": "main", "image": "slimfaas-example:dev", "imagePullPolicy": "Never"}]);
-        let set = json!({
-            "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "detach"},
-            "spec": {"selector": {"matchLabels": labels}, "template": pod},
-        });
-        self.fixture.apply(&set.to_string())?;
-        wait("the pins are removed from both nodes", TIMEOUT, || {
-            Ok((self.fixture.get("daemonset", "detach")?["status"]["numberReady"] == 2).then_some(()))
-        })
-    }
-}
-
-impl Drop for Topology {
-    fn drop(&mut self) {
-        self.callers.clear();
-        if std::thread::panicking() || self.fixture.get("daemonset", "slimfaas-agent").is_ok() {
-            // Later tests must not inherit this policy.
-            if let Err(error) = self.remove_agents() {
-                report::line(format_args!("agents' programs may be left on the nodes: {error:#}"));
-            }
-        }
-        let (watched, foreign) = (self.namespace_of("watched"), self.namespace_of("foreign"));
-        if let Err(error) = self.fixture.cluster.kubectl(&["delete", "namespace", &watched, &foreign, "--wait=false"]) {
-            report::line(format_args!("{error:#}"));
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Detects open client connections to a pod.
+//! Detects open client connections to a pod. Connections for scrapes do not count, since collectors never close them.
 //!
 //! Reading the kernel's connection table takes milliseconds, which must not delay a thaw. Another thread therefore
 //! reads it, and only if the pod's number of sockets has changed since the pod last had no clients.
@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use futures::FutureExt as _;
+use slimfaas_ebpf::contract::ConnectionKey;
 use slimfaas_runtime::net::connections;
 use tokio::task::JoinHandle;
 
@@ -14,14 +15,24 @@ use tokio::task::JoinHandle;
 pub(super) struct Clients {
     /// The pod's number of sockets when no client was connected.
     unconnected: Option<u64>,
-    /// The running count, which returns the numbers of sockets and of connections.
-    search: Option<JoinHandle<io::Result<(u64, usize)>>>,
+    /// Connections for scrapes were open at the last count.
+    pub(super) has_scrapes: bool,
+    /// The running count.
+    search: Option<JoinHandle<io::Result<SocketCount>>>,
 }
+
+/// The number of sockets, and the inbound connections.
+type SocketCount = (u64, Vec<ConnectionKey>);
 
 impl Clients {
     /// Returns whether clients are connected, or `None` while the count is running. `process` is any PID in the pod,
     /// and `proc` is the node's procfs.
-    pub(super) fn are_connected(&mut self, proc: &Path, process: u32) -> io::Result<Option<bool>> {
+    pub(super) fn are_connected(
+        &mut self,
+        proc: &Path,
+        process: u32,
+        is_scrape: impl Fn(ConnectionKey) -> bool,
+    ) -> io::Result<Option<bool>> {
         if self.unconnected == Some(connections::sockets_of(proc, process)?) {
             return Ok(Some(false));
         }
@@ -35,9 +46,10 @@ impl Clients {
         let Some(found) = search.now_or_never() else { return Ok(None) };
         self.search = None;
         let (sockets, connected) = found.map_err(io::Error::other)??;
-        if connected > 0 {
+        if !connected.iter().copied().all(is_scrape) {
             return Ok(Some(true));
         }
+        self.has_scrapes = !connected.is_empty();
         // Compared with the current number by the next call.
         self.unconnected = Some(sockets);
         Ok(None)
@@ -55,7 +67,7 @@ mod tests {
         let mut clients = Clients::default();
         let process = std::process::id();
         let mut answer = async || loop {
-            if let Some(are) = clients.are_connected(Path::new("/proc"), process).expect("readable") {
+            if let Some(are) = clients.are_connected(Path::new("/proc"), process, |_| false).expect("readable") {
                 return are;
             }
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;

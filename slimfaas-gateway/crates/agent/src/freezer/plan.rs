@@ -1,7 +1,7 @@
 //! Decides when one pod is frozen and thawed. Pure.
 //!
-//! A pod is frozen after a quiet period. A request thaws it until the next quiet period. A visit (traffic from the
-//! node's own processes, such as a kubelet probe) thaws it only briefly.
+//! A pod is frozen after a quiet period. A request thaws it until the next quiet period. A visit (a scrape, or
+//! traffic from the node's own processes, such as a kubelet probe) thaws it only briefly.
 
 use std::time::Duration;
 

@@ -51,6 +51,14 @@ impl EventSender {
         self.send(about, EventType::Warning, "NeedsAttention", text.to_owned(), text.to_owned());
     }
 
+    /// Queues an Event that the guard of a function's pods was restored (`is_guarded`) or lost.
+    pub(super) fn protection(&self, about: ObjectReference, is_guarded: bool, text: &str) {
+        match is_guarded {
+            true => self.send(about, EventType::Normal, "Protected", text.to_owned(), text.to_owned()),
+            false => self.send(about, EventType::Warning, "Unprotected", text.to_owned(), text.to_owned()),
+        }
+    }
+
     /// Queues a warning that the API server denied the creation of a Job with `message`.
     pub(super) fn not_created(&self, about: ObjectReference, message: &str) {
         self.send(about, EventType::Warning, "FailedCreate", message.to_owned(), message.to_owned());

@@ -2,7 +2,6 @@
 //! Pure.
 
 mod failures;
-pub(super) mod identities;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,6 +9,8 @@ use std::sync::Arc;
 
 use slimfaas_config::annotations;
 use slimfaas_config::url_template::{PodUrls, UrlError, UrlTemplates, UrlValues};
+use slimfaas_ebpf::contract::NameDigest;
+use slimfaas_ebpf::identity::workload_digest;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::DesiredNodes;
@@ -37,11 +38,11 @@ pub(super) struct Index {
     pods: BTreeMap<Uid, TrackedPod>,
     by_owner: BTreeMap<PodOwner, BTreeSet<Uid>>,
     by_ip: BTreeMap<IpAddr, BTreeSet<Uid>>,
+    /// The pods of each workload, and whether they are trusted, so that untrusted ones sort first.
+    by_digest: BTreeMap<NameDigest, BTreeSet<(bool, Uid)>>,
     autoscalers: Autoscalers,
     services: BTreeMap<Uid, Arc<ServiceFacts>>,
     pub(super) events: StartEvents,
-    /// The result of `identified` may have changed since the last `take_identities_changed`.
-    identities_changed: bool,
 }
 
 struct Tracked {
@@ -55,8 +56,6 @@ struct Parsed {
     problems: Vec<Problem>,
     /// The Services that select the pod template, ordered by name.
     services: Vec<Arc<ServiceFacts>>,
-    /// The ports of the pod template, including the chosen one.
-    ports: BTreeSet<u16>,
 }
 
 struct TrackedPod {
@@ -91,10 +90,10 @@ impl Index {
             pods: BTreeMap::new(),
             by_owner: BTreeMap::new(),
             by_ip: BTreeMap::new(),
+            by_digest: BTreeMap::new(),
             autoscalers: Autoscalers::default(),
             services: BTreeMap::new(),
             events: StartEvents::default(),
-            identities_changed: false,
         }
     }
 
@@ -113,7 +112,6 @@ impl Index {
         let is_same_function = former.as_ref().is_some_and(|Tracked { workload: former, .. }| {
             former.id == workload.id && former.function == workload.function
         });
-        self.identities_changed |= !is_same_function;
         let parsed = match former {
             Some(Tracked { parsed, .. }) if is_same_function => parsed,
             former => self.parse(&workload, former.and_then(|former| former.parsed)),
@@ -147,7 +145,6 @@ impl Index {
             let (owner, parsed) = (workload.as_owner(), self.parse(&workload, last));
             self.workloads.insert(Uid::clone(&workload.uid), Tracked { workload, parsed });
             self.choose_ports(&owner);
-            self.identities_changed = true;
             functions.push(owner.into_id());
         }
         functions
@@ -177,14 +174,12 @@ impl Index {
         if let Err(error) = self.target(&workload.id, "pod", Ipv4Addr::LOCALHOST.into(), port.number, &declared) {
             problems.push(Problem::new("SlimFaas__BaseFunctionUrl", format!("its pods cannot be reached: {error}")));
         }
-        let ports = function.ports.numbers().chain([port.number]).chain(fixed).collect();
-        Some(Parsed { spec: Arc::new(spec), problems, services, ports })
+        Some(Parsed { spec: Arc::new(spec), problems, services })
     }
 
     pub(super) fn remove_workload(&mut self, uid: &Uid) -> Affected {
         let Some(Tracked { workload, .. }) = self.workloads.remove(uid) else { return Affected::default() };
         remove_from(&mut self.by_id, &workload.id, uid);
-        self.identities_changed = true;
         Affected { function: Some(workload.id), dependency: true }
     }
 
@@ -195,20 +190,18 @@ impl Index {
         let parsed = self.owner(&facts).and_then(|tracked| tracked.parsed.as_ref());
         let services = parsed.map_or(&[][..], |parsed| &parsed.services);
         let port = facts.ports.choose(&facts.owner.name, services, self.templates.fixed_pod_port());
-        // A pod of another revision may need a guard on a port that the template lacks.
-        let has_own_port = parsed.is_some_and(|parsed| port.numbers().any(|number| !parsed.ports.contains(&number)));
-        self.identities_changed |= has_own_port && former.is_none();
         let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| is_current(*probe, &facts, &port));
         let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts, port.number));
-        let same_owner = former.as_ref().is_some_and(|former| former.facts.owner == facts.owner);
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
         if let Some(ip) = own_address(&facts) {
             self.by_ip.entry(ip).or_default().insert(Uid::clone(&uid));
         }
         let function = self.workload_of(&facts).map(|workload| workload.id.clone());
-        // Pods without a known workload are identified by themselves.
-        self.identities_changed |= function.is_none() && !same_owner;
+        if facts.stage != Stage::Ended {
+            let entry = (facts.trust == Trust::Trusted, Uid::clone(&uid));
+            self.by_digest.entry(digest(&facts.owner)).or_default().insert(entry);
+        }
         self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready });
         if unchanged { Affected::default() } else { Affected::function(function) }
     }
@@ -216,7 +209,6 @@ impl Index {
     pub(super) fn remove_pod(&mut self, uid: &Uid) -> Affected {
         let Some(pod) = self.take_pod(uid) else { return Affected::default() };
         let function = self.workload_of(&pod.facts).map(|workload| workload.id.clone());
-        self.identities_changed |= function.is_none();
         Affected::function(function)
     }
 
@@ -229,14 +221,11 @@ impl Index {
         self.autoscalers.remove(uid).into_iter().map(PodOwner::into_id)
     }
 
-    /// Returns and resets the flag for identity changes, which avoids needless scans of all workloads.
-    pub(super) fn take_identities_changed(&mut self) -> bool {
-        std::mem::take(&mut self.identities_changed)
-    }
-
     fn take_pod(&mut self, uid: &Uid) -> Option<TrackedPod> {
         let pod = self.pods.remove(uid)?;
         remove_from(&mut self.by_owner, &pod.facts.owner, uid);
+        let entry = (pod.facts.trust == Trust::Trusted, Uid::clone(uid));
+        remove_from(&mut self.by_digest, &digest(&pod.facts.owner), &entry);
         if let Some(ip) = own_address(&pod.facts) {
             remove_from(&mut self.by_ip, &ip, uid);
         }
@@ -370,19 +359,37 @@ impl Index {
 
     /// Returns the caller with this IP, or `None` if no pod has it or several pods share it.
     pub(super) fn caller(&self, ip: IpAddr, gateway: Option<&PodOwner>) -> Option<Caller> {
+        Some(self.pod_caller(self.pod_at(ip)?, gateway))
+    }
+
+    /// Returns the only pod with this IP.
+    pub(super) fn pod_at(&self, ip: IpAddr) -> Option<&PodFacts> {
         let uids = self.by_ip.get(&ip)?;
         let uid = uids.first().filter(|_| uids.len() == 1)?;
-        let facts = &self.pods.get(uid)?.facts;
+        Some(&self.pods.get(uid)?.facts)
+    }
+
+    /// Returns the caller with this workload digest. It is untrusted if any of its pods is, since they share a tag.
+    pub(super) fn identified(&self, workload: NameDigest, gateway: Option<&PodOwner>) -> Option<Caller> {
+        let (_, uid) = self.by_digest.get(&workload)?.first()?;
+        Some(self.pod_caller(&self.pods.get(uid)?.facts, gateway))
+    }
+
+    /// Returns a pod as a caller. It is untrusted if the pod itself or the template of its function says so.
+    fn pod_caller(&self, facts: &PodFacts, gateway: Option<&PodOwner>) -> Caller {
         if gateway == Some(&facts.owner) {
-            return Some(Caller::Gateway);
+            return Caller::Gateway;
         }
         let PodOwner { namespace, kind, name } = &facts.owner;
         let workload = FunctionId { namespace: Arc::clone(namespace), name: Arc::clone(name) };
+        if facts.trust == Trust::Untrusted {
+            return Caller::Pod { workload, trust: Trust::Untrusted };
+        }
         if &**kind == "Job" {
-            return Some(Caller::Job { job: workload });
+            return Caller::Job { job: workload };
         }
         let parsed = self.owner(facts).and_then(|tracked| tracked.parsed.as_ref());
-        Some(Caller::Pod { workload, trust: parsed.map_or(Trust::Trusted, |parsed| parsed.spec.trust) })
+        Caller::Pod { workload, trust: parsed.map_or(Trust::Trusted, |parsed| parsed.spec.trust) }
     }
 
     /// Returns the configuration problems of each function workload with this name, to be published as Events.
@@ -469,6 +476,10 @@ impl TrackedPod {
             Stage::Scheduled | Stage::Failing(_) => Some(StartPhase::Scheduled),
         }
     }
+}
+
+fn digest(owner: &PodOwner) -> NameDigest {
+    workload_digest(&owner.namespace, &owner.kind, &owner.name)
 }
 
 /// The address by which a pod is known as a caller.

@@ -1,162 +1,173 @@
-//! The pods of one node, for the node agent: their owners, and which of them may be frozen.
+//! The node agent's access to the API server: its watches, its Secret, and access reviews. `pods` reduces each pod to
+//! what the agent needs.
 
+pub mod objects;
+mod pods;
+
+use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::stream::Stream;
-use k8s_openapi::api::core::v1::{Container, Pod as PodObject};
-use kube::api::Api;
-use kube::runtime::watcher as watch;
-use kube::{Client, ResourceExt};
-use slimfaas_config::annotations;
+use futures::stream::{self, BoxStream, StreamExt};
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
+use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, ServiceAccount};
+use kube::api::{Api, PostParams};
+use kube::runtime::watcher;
+use kube::{Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
 
+use self::objects::{AGENT_NAME, AgentSecret, AgentWatch, Installation, NodeChange, NodePod};
 use super::ConnectError;
-use super::pod::{PodFacts, PodOwner, Stage};
 use super::watches::{self, WatchNotice};
 
-/// An event of the watch on a node's pods.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeChange {
-    /// A pod was added or has changed.
-    Pod(Box<NodePod>),
-    /// The pod with this UID has ended or was deleted.
-    Gone(Arc<str>),
-    /// All existing pods were reported.
-    Listed,
-    /// The watch failed and restarts.
+/// Selects the ServiceAccounts of gateways.
+const INSTALLATION_LABEL: &str = "slimfaas.io/gateway=true";
+/// Annotation of the DaemonSet that enables the log of the eBPF programs.
+const KERNEL_LOG: &str = "slimfaas.io/kernel-log";
+/// Objects per page of a list. A tenant can make each one larger than a megabyte.
+const PAGE_SIZE: u32 = 25;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A request of the agent to the API server failed.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeApiError {
+    /// The request timed out.
+    #[error("no response from the API server in {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
+    /// Another writer was faster.
+    #[error("the object was changed concurrently; try again")]
+    Conflict,
+    /// The request could not be sent, or was rejected.
+    #[error("{0} (check the agent's RBAC permissions and its connection to the API server)")]
     Failed(String),
 }
 
-/// A pod, reduced to what the node agent needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodePod {
-    /// UID of the pod, which is part of its cgroup's name.
-    pub uid: Arc<str>,
-    /// Name of the pod within its namespace.
-    pub name: Arc<str>,
-    /// Workload from which the pod's identity is derived.
-    pub owner: PodOwner,
-    /// Details for the freezer; `None` if the pod has not opted in, is not ready or is terminating.
-    pub freezable: Option<Freezable>,
+/// The agent's client of the API server.
+#[derive(Clone)]
+pub struct NodeApi {
+    client: Client,
+    namespace: Arc<str>,
 }
 
-/// A pod that may be frozen when its function is not needed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Freezable {
-    /// Container IDs, as the container runtime assigns them.
-    pub containers: Vec<Arc<str>>,
-    /// Reason why the pod cannot be frozen although it has opted in.
-    pub obstacle: Option<&'static str>,
-}
-
-/// Watches the pods of `node` in all namespaces. The stream retries after failures and never ends.
-///
-/// # Errors
-/// Fails if the Kubernetes client cannot be configured.
-pub async fn follow(node: &str) -> Result<impl Stream<Item = NodeChange> + Send + use<>, ConnectError> {
-    let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
-    let config = watches::config().fields(&format!("spec.nodeName={node}"));
-    Ok(watches::into_changes(watch(Api::<PodObject>::all(client), config), node_pod, |notice| match notice {
-        WatchNotice::Gone(uid) => NodeChange::Gone(uid),
-        WatchNotice::Listed => NodeChange::Listed,
-        WatchNotice::Failed(error) => NodeChange::Failed(format!("{error:#}")),
-    }))
-}
-
-/// Annotation of the API object that the kubelet creates for a static pod.
-const MIRROR: &str = "kubernetes.io/config.mirror";
-/// The owner of static pods.
-const STATIC_POD_OWNER: &str = "Node";
-
-/// Converts a pod, or returns `None` if it has ended or is static. A static pod cannot be identified, because its
-/// cgroup has a different UID than its API object.
-fn node_pod(object: PodObject) -> Option<NodeChange> {
-    let facts = PodFacts::of(&object)?;
-    let is_static = object.annotations().contains_key(MIRROR) || &*facts.owner.kind == STATIC_POD_OWNER;
-    if is_static || facts.stage == Stage::Ended {
-        return None;
+impl NodeApi {
+    /// Configures the client of an agent that runs in `namespace`; sends no request yet.
+    ///
+    /// # Errors
+    /// Fails if neither the pod's service account nor a kubeconfig provides a valid configuration.
+    pub async fn connect(namespace: &str) -> Result<Self, ConnectError> {
+        let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
+        Ok(Self { client, namespace: namespace.into() })
     }
-    let freezable = freezable(&object).filter(|_| facts.ready && facts.stage == Stage::Running);
-    Some(NodeChange::Pod(Box::new(NodePod { uid: facts.uid, name: facts.name, owner: facts.owner, freezable })))
-}
 
-fn freezable(object: &PodObject) -> Option<Freezable> {
-    let (spec, status) = (object.spec.as_ref()?, object.status.as_ref()?);
-    annotations::parse(object.annotations()).0.freeze_for?;
-    let ids = status.container_statuses.iter().flatten().filter_map(|container| container.container_id.as_deref());
-    let containers = ids.filter_map(|id| Some(id.split_once("://")?.1.into())).collect();
-    let obstacle = if spec.host_network == Some(true) {
-        Some("it uses the node's network")
-    } else if spec.priority_class_name.as_deref().is_some_and(|class| class.starts_with("system-")) {
-        Some("it has a system priority class")
-    } else if spec.containers.iter().any(uses_devices) {
-        Some("it uses devices")
-    } else {
-        None
-    };
-    Some(Freezable { containers, obstacle })
-}
+    /// Starts all watches of the agent on `node`. The stream retries after failures and never ends.
+    pub fn follow(&self, node: &str) -> BoxStream<'static, NodeChange> {
+        let (client, node) = (|| self.client.clone(), node.to_owned());
+        let config = || watches::config().page_size(PAGE_SIZE);
+        let pod = move |pod: Pod| Some(NodeChange::Pod(Box::new(NodePod::of(&pod, &node)?)));
+        let installation = |account: ServiceAccount| {
+            let installation = Installation { namespace: account.namespace()?.into(), name: account.name_any().into() };
+            Some(NodeChange::Installation(account.uid()?.into(), installation))
+        };
+        let secret = |secret: Secret| Some(NodeChange::Secret(secret.uid()?.into(), AgentSecret(Box::new(secret))));
+        stream::select_all([
+            follow(AgentWatch::Pods, Api::all(client()), config().fields("spec.nodeName!="), pod),
+            follow(AgentWatch::Installations, Api::all(client()), config().labels(INSTALLATION_LABEL), installation),
+            follow(AgentWatch::Secret, self.secrets(), config().fields(&format!("metadata.name={AGENT_NAME}")), secret),
+            own::<DaemonSet>(AgentWatch::DaemonSet, Api::namespaced(client(), &self.namespace), AGENT_NAME),
+            own::<ServiceAccount>(AgentWatch::ServiceAccount, Api::namespaced(client(), &self.namespace), AGENT_NAME),
+            own::<Namespace>(AgentWatch::Namespace, Api::all(client()), &self.namespace),
+        ])
+        .boxed()
+    }
 
-/// Extended resources have names with a slash, such as `nvidia.com/gpu`.
-fn uses_devices(container: &Container) -> bool {
-    let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
-    limits.is_some_and(|limits| limits.keys().any(|name| name.contains('/')))
-}
+    /// Returns whether Kubernetes authorizes an installation to scale the Deployments of `namespace`.
+    ///
+    /// # Errors
+    /// Fails if the API server does not complete the SubjectAccessReview.
+    pub async fn may_scale(&self, installation: &Installation, namespace: &str) -> Result<bool, NodeApiError> {
+        let spec = SubjectAccessReviewSpec {
+            user: Some(format!("system:serviceaccount:{}:{}", installation.namespace, installation.name)),
+            groups: Some(vec![
+                "system:authenticated".to_owned(),
+                "system:serviceaccounts".to_owned(),
+                format!("system:serviceaccounts:{}", installation.namespace),
+            ]),
+            resource_attributes: Some(ResourceAttributes {
+                namespace: Some(namespace.to_owned()),
+                verb: Some("patch".to_owned()),
+                group: Some("apps".to_owned()),
+                resource: Some("deployments".to_owned()),
+                subresource: Some("scale".to_owned()),
+                ..ResourceAttributes::default()
+            }),
+            ..SubjectAccessReviewSpec::default()
+        };
+        let api = Api::<SubjectAccessReview>::all(self.client.clone());
+        let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
+        let review = send(api.create(&PostParams::default(), &review)).await?;
+        Ok(review.status.is_some_and(|status| status.allowed))
+    }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
+    /// Reads the agents' Secret.
+    ///
+    /// # Errors
+    /// Fails if the Secret does not exist, or the request fails.
+    pub async fn read_secret(&self) -> Result<AgentSecret, NodeApiError> {
+        Ok(AgentSecret(Box::new(send(self.secrets().get(AGENT_NAME)).await?)))
+    }
 
-    use super::*;
-
-    fn pod(annotations: &Value, spec: &Value, ready: &str) -> Option<NodePod> {
-        let mut object = json!({
-            "metadata": {"uid": "u", "namespace": "shop", "name": "orders-1", "annotations": annotations},
-            "spec": {"nodeName": "n", "containers": [{"name": "main"}]},
-            "status": {
-                "phase": "Running", "podIP": "10.0.0.7", "conditions": [{"type": "Ready", "status": ready}],
-                "containerStatuses": [{
-                    "name": "main", "ready": true, "restartCount": 0, "image": "", "imageID": "",
-                    "containerID": "containerd://abc", "state": {"running": {}},
-                }],
-            },
-        });
-        object["spec"].as_object_mut()?.extend(spec.as_object()?.clone());
-        match node_pod(serde_json::from_value(object).ok()?)? {
-            NodeChange::Pod(pod) => Some(*pod),
-            _ => None,
+    /// Creates the Secret, or replaces the version that `secret` was read from.
+    ///
+    /// # Errors
+    /// Fails if the Secret was created or changed in the meantime, or the request fails.
+    pub async fn write_secret(&self, secret: &AgentSecret) -> Result<(), NodeApiError> {
+        let (api, params) = (self.secrets(), PostParams::default());
+        match secret.0.metadata.resource_version {
+            Some(_) => send(api.replace(AGENT_NAME, &params, &secret.0)).await.map(drop),
+            None => send(api.create(&params, &secret.0)).await.map(drop),
         }
     }
 
-    #[test]
-    fn only_ready_pods_with_the_annotation_are_frozen() {
-        let wanted = json!({"SlimFaas/FreezeSeconds": "60"});
-        let freezable = |annotations: &Value, ready| pod(annotations, &json!({}), ready).expect("a pod").freezable;
-        let containers = vec![Arc::from("abc")];
-        assert_eq!(freezable(&wanted, "True"), Some(Freezable { containers, obstacle: None }));
-        assert_eq!(freezable(&wanted, "False"), None);
-        assert_eq!(freezable(&json!({"SlimFaas/FreezeSeconds": "0"}), "True"), None);
-        assert_eq!(freezable(&json!({}), "True"), None);
+    fn secrets(&self) -> Api<Secret> {
+        Api::namespaced(self.client.clone(), &self.namespace)
     }
+}
 
-    #[test]
-    fn static_pods_are_left_out() {
-        let is_shown = |annotations: Value| pod(&annotations, &json!({}), "True").is_some();
-        assert!(is_shown(json!({"kubernetes.io/config.source": "api"})));
-        assert!(!is_shown(json!({"kubernetes.io/config.mirror": "8a1f0c"})));
+async fn send<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, NodeApiError> {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(kube::Error::Api(status))) if status.code == 409 => Err(NodeApiError::Conflict),
+        Ok(Err(error)) => Err(NodeApiError::Failed(error.to_string())),
+        Err(_elapsed) => Err(NodeApiError::Timeout),
     }
+}
 
-    #[test]
-    fn some_pods_cannot_be_frozen() {
-        let wanted = json!({"SlimFaas/FreezeSeconds": "60"});
-        let gpu = json!([{"name": "main", "resources": {"limits": {"nvidia.com/gpu": "1"}}}]);
-        for (spec, expected) in [
-            (json!({}), None),
-            (json!({"hostNetwork": true}), Some("it uses the node's network")),
-            (json!({"priorityClassName": "system-node-critical"}), Some("it has a system priority class")),
-            (json!({"containers": gpu}), Some("it uses devices")),
-        ] {
-            let obstacle = pod(&wanted, &spec, "True").and_then(|pod| pod.freezable?.obstacle);
-            assert_eq!(obstacle, expected, "{spec}");
-        }
-    }
+/// Watches an object whose deletion is part of uninstalling. An established watch outlives the agent's permissions, so
+/// it keeps the longest timeout.
+fn own<K>(watch: AgentWatch, api: Api<K>, name: &str) -> BoxStream<'static, NodeChange>
+where
+    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
+{
+    follow(watch, api, watcher::Config::default().fields(&format!("metadata.name={name}")), move |object: K| {
+        let uid = object.uid().filter(|_| object.meta().deletion_timestamp.is_none())?.into();
+        let enables_log = object.annotations().get(KERNEL_LOG).is_some_and(|value| value == "true");
+        Some(NodeChange::Own { watch, uid, enables_log })
+    })
+}
+
+fn follow<K>(
+    watch: AgentWatch,
+    api: Api<K>,
+    config: watcher::Config,
+    read: impl Fn(K) -> Option<NodeChange> + Send + 'static,
+) -> BoxStream<'static, NodeChange>
+where
+    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
+{
+    watches::into_changes(watcher(api, config), read, move |notice| match notice {
+        WatchNotice::Gone(uid) => NodeChange::Gone(watch, uid),
+        WatchNotice::Listed => NodeChange::Listed(watch),
+        WatchNotice::Failed(error) => NodeChange::Failed(watch, format!("{error:#}")),
+    })
 }

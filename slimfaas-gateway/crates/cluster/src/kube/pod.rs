@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod as PodObject, PodCondition, PodSpec, PodStatus};
 use kube::ResourceExt;
+use slimfaas_config::annotations::pod_trust;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::visibility::Trust;
 
 use super::Uid;
 use super::failure::{evicted_at, pod_failure};
@@ -19,6 +21,9 @@ pub(super) struct PodFacts {
     pub(super) namespace: Arc<str>,
     pub(super) name: Arc<str>,
     pub(super) owner: PodOwner,
+    /// Trust level by the pod's own labels and annotations.
+    pub(super) trust: Trust,
+    pub(super) node: Option<Arc<str>>,
     pub(super) ip: Option<IpAddr>,
     /// The pod shares its node's address, which therefore does not identify it.
     pub(super) host_network: bool,
@@ -87,6 +92,8 @@ impl PodFacts {
             namespace: object.namespace()?.into(),
             name: object.name_any().into(),
             owner: owner(object)?,
+            trust: pod_trust(object.labels(), object.annotations()),
+            node: spec.node_name.as_deref().map(Arc::from),
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             host_network: spec.host_network == Some(true),
             serving: Serving::of(spec, container),

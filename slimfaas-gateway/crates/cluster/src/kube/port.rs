@@ -134,17 +134,14 @@ impl PodPorts {
             };
             candidates.extend(probed.iter().copied().find(is_undeclared).map(|number| candidate(number, None, false)));
         }
-        Self { candidates, annotated: annotation(PORT).map(str::to_owned), wants_h2c }
+        // Each pod keeps a copy, and no port has a longer name.
+        let annotated = annotation(PORT).map(|text| text.chars().take(64).collect());
+        Self { candidates, annotated, wants_h2c }
     }
 
     /// Returns the declared ports in order, as indexed by `{pod_port_N}`.
     pub(super) fn declared(&self) -> Vec<u16> {
         self.candidates.iter().filter(|port| port.is_declared()).map(|port| port.number).collect()
-    }
-
-    /// Returns the declared and the probed ports.
-    pub(super) fn numbers(&self) -> impl Iterator<Item = u16> {
-        self.candidates.iter().map(|port| port.number)
     }
 
     /// Chooses the port for the function named `function`, whose pods `services` select. `fixed` is the port in the
@@ -259,7 +256,7 @@ fn doubt(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<String>
 }
 
 /// Returns the numbers and names of a container's TCP ports.
-fn declared_ports(container: &Container) -> impl Iterator<Item = (u16, Option<&str>)> {
+pub(super) fn declared_ports(container: &Container) -> impl Iterator<Item = (u16, Option<&str>)> {
     let ports = container.ports.iter().flatten();
     ports
         .filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"))

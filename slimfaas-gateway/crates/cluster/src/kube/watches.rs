@@ -21,8 +21,8 @@ use super::pod::PodFacts;
 use super::services::ServiceFacts;
 use super::workload::Workload;
 
-/// Objects per page of a list; bounds memory use at startup in a large namespace.
-const PAGE_SIZE: u32 = 200;
+/// Objects per page of a list; bounds the memory of a list whose objects have 256 KiB of annotations each.
+const PAGE_SIZE: u32 = 32;
 
 /// Seconds until the server ends a watch, which is then resumed. A connection that died silently is noticed after this
 /// time, so it is shorter than the usual 290.
@@ -150,7 +150,7 @@ where
 /// Converts a watch to a stream of changes. Objects that are missing from a relist are reported as gone.
 pub(super) fn into_changes<K, C>(
     events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
-    read: fn(K) -> Option<C>,
+    read: impl Fn(K) -> Option<C> + Send + 'static,
     other: impl Fn(WatchNotice) -> C + Send + 'static,
 ) -> Pin<Box<dyn Stream<Item = C> + Send>>
 where

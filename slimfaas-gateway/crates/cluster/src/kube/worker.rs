@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::identity::table::IdentityTable;
 use slimfaas_model::peer::{NOWHERE, Peer, RecordedStore};
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::clock;
@@ -17,10 +16,9 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::index::Affected;
-use super::index::identities::Installation;
 use super::lease::{self, LeaseCandidate};
 use super::peer_key;
-use super::pod::{PodOwner, Stage};
+use super::pod::Stage;
 use super::readiness::{self, ProbeResult, ProbeTarget};
 use super::store_record::StoreLease;
 use super::watches::{self, Change, Kind, WatchNotice};
@@ -32,9 +30,6 @@ const BATCH: usize = 512;
 
 /// The Lease's name where the gateway is not run by a workload.
 const LEASE: &str = "slimfaas";
-
-/// The DaemonSet of the node agents, in the gateway's namespace.
-const AGENT: &str = "slimfaas-agent";
 
 /// State of the running worker.
 struct KubeWorker {
@@ -52,8 +47,6 @@ struct KubeWorker {
     probing: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
     /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
-    /// The gateway's own workload when identities were last published.
-    identified_as: Option<PodOwner>,
     end: drain::Watch,
 }
 
@@ -84,7 +77,6 @@ impl KubeCluster {
             probe_results,
             probing: BTreeMap::new(),
             announced: BTreeMap::new(),
-            identified_as: None,
             end: end.clone(),
         };
         worker.tasks.spawn(Arc::clone(&self).watch_jobs(end.clone()));
@@ -189,7 +181,6 @@ impl KubeWorker {
         if pods_changed || dependency || self.blocker.is_some() {
             self.publish_desired();
         }
-        self.publish_identities();
         if let Some(blocker) = self.blocker.take() {
             tracing::info!(functions = self.cluster.table.view().iter().count(), "listed all workloads and pods");
             self.contend_for_lease();
@@ -347,41 +338,6 @@ impl KubeWorker {
             let changed = *known != desired;
             *known = desired;
             changed
-        });
-    }
-
-    /// Publishes the workloads that the kernel identifies and the ports that it guards, if they may have changed.
-    fn publish_identities(&mut self) {
-        let options = &self.cluster.options;
-        let Some(salt) = options.salt else { return };
-        let own = self.cluster.own_workload().clone();
-        let workloads = {
-            let mut index = self.cluster.index();
-            if !index.take_identities_changed() && own == self.identified_as {
-                return;
-            }
-            index.identified(&Installation {
-                workload: own.as_ref(),
-                namespace: &options.namespace,
-                peer_port: options.peer_port,
-                agent: AGENT,
-            })
-        };
-        self.identified_as = own;
-        let table = IdentityTable::new(salt, &workloads);
-        self.cluster.identities.send_if_modified(|known| {
-            if **known == table {
-                return false;
-            }
-            for (one, other) in table.contested.iter().filter(|pair| !known.contested.contains(pair)) {
-                tracing::error!(
-                    one,
-                    other,
-                    "identity hash collision: both workloads are treated as external; rename one of them"
-                );
-            }
-            *known = Arc::new(table);
-            true
         });
     }
 

@@ -140,7 +140,7 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
     let spec = template.spec.as_ref();
     let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
     Some(FunctionParts {
-        annotations: annotations.clone(),
+        annotations: annotations::relevant(annotations),
         labels: template.metadata.as_ref()?.labels.clone().unwrap_or_default(),
         ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
         image: image.map(Arc::from),

@@ -2,12 +2,20 @@
 
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::visibility::{EventSubscription, PathRule, Visibility};
+use slimfaas_model::visibility::{ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, Visibility};
 
-use super::{AnnotationText, SpecDraft, VISIBILITIES, quoted};
+use super::{AnnotationText, OVERSIZED, SpecDraft, VISIBILITIES, quoted};
 
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
+
+/// Maximum entries per list of exemptions from the guard. Each takes an entry of an eBPF map for every pod.
+const EXEMPTIONS_MAX: usize = 16;
+
+/// Maximum dependencies. Scaling decisions traverse them, and those of all dependents.
+const DEPENDENCIES_MAX: usize = 64;
+
+const LAST_OR_NONE: &str = "the last good list, else none";
 
 const PROCESS: &str = "processes:";
 
@@ -17,13 +25,15 @@ pub(crate) fn entries(text: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    if report_if_oversized(draft, from, LAST_OR_NONE) {
+        return draft.spec.depends_on.clone_from(&draft.last.depends_on);
+    }
     let names: Vec<String> = if from.text.trim_start().starts_with('[') {
         match serde_json::from_str(from.text) {
             Ok(names) => names,
             Err(error) => {
                 let found = format!("{} ({error})", quoted(from.text));
-                let used = "the last good list, else none";
-                draft.problems.bad(from.key, &found, "comma-separated names, or a JSON array of names", used);
+                draft.problems.bad(from.key, &found, "comma-separated names, or a JSON array of names", LAST_OR_NONE);
                 draft.spec.depends_on.clone_from(&draft.last.depends_on);
                 return;
             }
@@ -44,8 +54,8 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         if draft.spec.depends_on.contains(&dependency) {
             continue;
         }
-        if draft.spec.depends_on.len() == ENTRIES_MAX {
-            report_too_many(draft, from, "the rest is ignored");
+        if draft.spec.depends_on.len() == DEPENDENCIES_MAX {
+            draft.problems.push(from.key, format!("found more than {DEPENDENCIES_MAX} entries; the rest is ignored"));
             break;
         }
         draft.spec.depends_on.push(dependency);
@@ -53,10 +63,52 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 }
 
 pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.excluded_callers.extend(entries(from.text).map(str::to_owned));
+    if from.text == OVERSIZED || entries(from.text).count() > ENTRIES_MAX {
+        draft.problems.bad(from.key, &quoted(from.text), &format!("{ENTRIES_MAX} names"), "all workloads");
+        draft.spec.excluded_callers.insert(ALL_WORKLOADS.to_owned());
+    } else {
+        draft.spec.excluded_callers.extend(entries(from.text).map(str::to_owned));
+    }
+}
+
+pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    draft.spec.open_ports = exemptions(draft, from, "1 to 65535, or the name of a container port", |entry| {
+        // RFC 6335, section 5.1.
+        let is_name = entry.len() <= 15
+            && entry.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+            && entry.bytes().any(|byte| byte.is_ascii_lowercase());
+        (is_name || entry.parse::<u16>().is_ok_and(|port| port != 0)).then(|| entry.to_owned())
+    });
+}
+
+pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    draft.spec.allowed_callers = exemptions(draft, from, "namespace or namespace/workload", CallerSelector::parse);
+}
+
+/// Parses exemptions from the guard. Invalid and surplus entries exempt nothing.
+fn exemptions<T>(
+    draft: &mut SpecDraft<'_>,
+    from: AnnotationText<'_>,
+    allowed: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Vec<T> {
+    let mut parsed = Vec::new();
+    for entry in entries(from.text).take(EXEMPTIONS_MAX) {
+        match parse(entry) {
+            Some(exemption) => parsed.push(exemption),
+            None => draft.problems.bad(from.key, &quoted(entry), allowed, "nothing, the entry is skipped"),
+        }
+    }
+    if entries(from.text).nth(EXEMPTIONS_MAX).is_some() {
+        draft.problems.push(from.key, format!("found more than {EXEMPTIONS_MAX} entries; the rest is ignored"));
+    }
+    parsed
 }
 
 pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    if report_if_oversized(draft, from, "none") {
+        return;
+    }
     for name in entries(from.text) {
         if name.eq_ignore_ascii_case("h2c") {
             let message = "found h2c, inside of which requests would bypass all rules and limits; the entry is skipped";
@@ -70,6 +122,9 @@ pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, from: AnnotationText<
 }
 
 pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    if report_if_oversized(draft, from, "none") {
+        return;
+    }
     for entry in entries(from.text) {
         let (visibility, event) = split_visibility(draft, from, entry);
         if event.is_empty() {
@@ -85,6 +140,9 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'
 }
 
 pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    if report_if_oversized(draft, from, "Private:/") {
+        return draft.spec.path_rules.push(PathRule { prefix: PathPrefix::new("/"), visibility: Visibility::Private });
+    }
     for entry in entries(from.text) {
         if draft.spec.path_rules.len() >= ENTRIES_MAX {
             let rest = PathRule { prefix: PathPrefix::new("/"), visibility: Visibility::Private };
@@ -135,6 +193,14 @@ fn split_visibility<'t>(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, ent
         &format!("Private:{}", super::excerpt(rest)),
     );
     (Visibility::Private, rest)
+}
+
+fn report_if_oversized(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) -> bool {
+    let is_oversized = from.text == OVERSIZED;
+    if is_oversized {
+        draft.problems.bad(from.key, &quoted(from.text), "a shorter list", used);
+    }
+    is_oversized
 }
 
 fn report_too_many(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) {

@@ -24,6 +24,10 @@ const WINDOW_SECS_MAX: u32 = 3600;
 /// Allowed scrape intervals, in milliseconds.
 const SCRAPE_INTERVAL: std::ops::RangeInclusive<u32> = 1000..=300_000;
 
+/// The annotations that [`pod_metrics`] reads.
+pub(super) const POD_METRICS: [&str; 4] =
+    ["prometheus.io/scrape", "prometheus.io/port", "prometheus.io/path", "prometheus.io/scheme"];
+
 const LAST_OR_NONE: &str = "the last good value, else none";
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {

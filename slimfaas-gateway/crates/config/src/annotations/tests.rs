@@ -195,11 +195,22 @@ fn parses_direct_access() {
     }
     check(
         &[("DirectAccess", "closed")],
-        |_| {},
-        &[
-            r#"SlimFaas/DirectAccess: found "closed"; allowed: ByVisibility or Open or Guarded; used instead: ByVisibility"#,
-        ],
+        |spec| spec.direct_access = DirectAccess::Guarded,
+        &[r#"SlimFaas/DirectAccess: found "closed"; allowed: ByVisibility or Open or Guarded; used instead: Guarded"#],
     );
+}
+
+#[test]
+fn invalid_and_surplus_exemptions_exempt_nothing() {
+    let check = |key: &str, text: &str, expected: (usize, usize)| {
+        let (spec, problems) = parse(&[(format!("{PREFIX}{key}"), text.to_owned())].into());
+        assert_eq!((spec.open_ports.len() + spec.allowed_callers.len(), problems.len()), expected, "{key}: {text}");
+    };
+    check("OpenPorts", "9090, http-metrics,", (2, 0));
+    check("OpenPorts", "0,65536,*,80-90,80", (1, 4));
+    check("OpenPorts", &"80,".repeat(17), (16, 1));
+    check("AllowedCallers", "monitoring, tools/debugger", (2, 0));
+    check("AllowedCallers", "*,tools/,/debugger,a/b/c,Tools", (0, 5));
 }
 
 #[test]
@@ -398,6 +409,24 @@ fn a_bad_value_keeps_the_last_good_one() {
 
     // Removed annotations return to their defaults.
     assert_eq!(parse_with_last_good(&BTreeMap::new(), Some(&good)), (FunctionSpec::default(), vec![]));
+}
+
+#[test]
+fn oversized_values_are_reported_and_fail_closed() {
+    let long = "Public:/a,".repeat(4000);
+    for annotation in ANNOTATIONS.iter().filter(|annotation| ![FUNCTION, PORT].contains(&annotation.name)) {
+        let given = annotations(&[(annotation.name, &long), ("example.com/other", &long)]);
+        assert_eq!(relevant(&given), annotations(&[(annotation.name, OVERSIZED)]));
+        let (_, problems) = parse(&given);
+        assert!(problems.iter().any(|problem| problem.message.contains("too large")), "{}", annotation.name);
+    }
+    let (spec, _) = parse(&annotations(&[
+        ("SlimFaas/ExcludeDeploymentsFromVisibilityPrivate", &long),
+        ("SlimFaas/PathsStartWithVisibility", &long),
+        ("SlimFaas/ReplicasMin", "2"),
+    ]));
+    assert_eq!((spec.replicas_min, spec.path_rules), (2, vec![rule("/", Visibility::Private)]));
+    assert!(spec.excluded_callers.contains("*"));
 }
 
 #[test]

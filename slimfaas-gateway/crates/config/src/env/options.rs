@@ -155,15 +155,6 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Identity__SaltFile"],
-        default: "",
-        doc: "On Kubernetes with node agents: a file with the salt of identities, 32 hexadecimal digits (`openssl rand \
-              -hex 16`), the same for all gateways and agents. With it the gateway asks the kernel for the caller of \
-              each connection. Without it, and on nodes without an agent, callers are identified by the address of \
-              their pod. Read at start.",
-        value: Text("a file's path", |draft, text| set(&mut draft.config.identity_salt_file, Ok(Some(text.into())))),
-    },
-    EnvOption {
         names: &["SlimFaas__TrafficThreads"],
         default: "auto",
         doc: "Threads that serve requests, each with its own listener and connections to functions. `auto` is the \
@@ -186,10 +177,19 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. Memory, disk and \
               connections are shared fairly between client addresses. For requests from these proxies, the client is \
               the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. The header \
-              never makes a caller internal.",
+              never makes a caller internal. All requests from a listed address are external, and so are those from \
+              a listed network that have a [forwarding header](kubernetes.md#behind-an-ingress).",
         value: List("IP addresses and networks, separated by commas", |draft, text| {
             set(&mut draft.config.trusted_proxies, values::networks(text))
         }),
+    },
+    EnvOption {
+        names: &["SlimFaas__HidePrivateFunctions"],
+        default: "false",
+        doc: "Hides private functions and jobs from external callers in the status and wake routes, which include \
+              them by default as in SlimFaas (.NET). `/metrics` then needs the viewer's or administrator's token \
+              ([api.md](api.md#hiding-private-functions)).",
+        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.hides_private, values::boolean(text))),
     },
     EnvOption {
         names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],

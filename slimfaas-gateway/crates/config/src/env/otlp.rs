@@ -115,7 +115,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     },
     EnvOption {
         names: &["OpenTelemetry__ExcludedUrls"],
-        default: "/health,/metrics,/ready,/status-function,/wake-function",
+        default: "/agent/,/health,/metrics,/ready,/status-function,/wake-function",
         doc: "Requests whose path starts with one of these have no trace.",
         value: List("prefixes of paths, separated by commas", |draft, text| {
             draft.config.otlp.excluded_paths = entries(text).map(str::to_ascii_lowercase).collect();

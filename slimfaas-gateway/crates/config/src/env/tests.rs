@@ -84,6 +84,7 @@ fn the_defaults() {
         traffic_threads: std::thread::available_parallelism().expect("known here").get(),
         fast_path: true,
         trusted_proxies: vec![],
+        hides_private: false,
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
         base_function_url: "http://{pod_ip}:{pod_port}".into(),
@@ -126,11 +127,10 @@ fn the_defaults() {
         limits: default_limits(),
         log: Log { filter: "info,openraft=off".into(), format: LogFormat::Text, no_color: false },
         peer: PeerConfig { port: 3262, key_file: None, nodes: vec![] },
-        identity_salt_file: None,
         otlp: Otlp {
             service_name: "slimfaas".into(),
             metric_interval: Duration::from_secs(60),
-            excluded_paths: ["/health", "/metrics", "/ready", "/status-function", "/wake-function"]
+            excluded_paths: ["/agent/", "/health", "/metrics", "/ready", "/status-function", "/wake-function"]
                 .map(Into::into)
                 .into(),
             ..Otlp::default()
@@ -181,6 +181,7 @@ fn every_field_has_an_option() {
         fast_path: false,
         // Nothing by default.
         trusted_proxies: vec![],
+        hides_private: false,
         cors: CorsOrigins::Listed(vec![]),
         // Nothing by default.
         allowed_hosts: vec![],
@@ -232,7 +233,6 @@ fn every_field_has_an_option() {
         log: Log { filter: "x".into(), format: LogFormat::Json, no_color: false },
         // Neither key nor nodes by default, so that there is nothing to replace.
         peer: PeerConfig { port: 1, key_file: None, nodes: vec![] },
-        identity_salt_file: None,
         otlp: Otlp {
             service_name: "x".into(),
             metric_interval: second,

@@ -115,7 +115,7 @@ async fn distinguishes_errors_from_unknown_outcomes() {
     assert_eq!(call(CallKind::Raft, "fail", TIMEOUT).await, failed("not for one"));
     assert_eq!(call(CallKind::Raft, "panic", TIMEOUT).await, failed("the service panicked"));
     assert_eq!(call(CallKind::Raft, "long failure", TIMEOUT).await, failed(&"é".repeat(256)));
-    assert_eq!(call(CallKind::Agent, "", TIMEOUT).await, Err(CallError::NotDone(NotDone::NoService)));
+    assert_eq!(call(CallKind::Permits, "", TIMEOUT).await, Err(CallError::NotDone(NotDone::NoService)));
     let timeout = Duration::from_millis(300);
     let expire = async {
         yield_until(|| faulty.seen.load(Ordering::SeqCst) == 4).await;
@@ -235,11 +235,11 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
     let gate = Arc::new(Gate::default());
     let (one, gateway) = (echo("one", KEY), bind("other", fixed(KEY)));
     gateway.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
-    gateway.register(CallKind::Agent, Arc::new(Size));
+    gateway.register(CallKind::Permits, Arc::new(Size));
     let other = run(gateway);
     let peer = Peer { name: "other".into(), address: other.address, ready: true };
     one.members.send_replace(Arc::from([peer]));
-    one.client.call(other.address, CallKind::Agent, Bytes::new(), soon()).await.expect("answers");
+    one.client.call(other.address, CallKind::Permits, Bytes::new(), soon()).await.expect("answers");
     one.members.send_replace(Arc::from([]));
     until("it is closed", || one.stats.outgoing.load(Ordering::Relaxed) == 0).await;
 
@@ -250,10 +250,10 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
     let mut ends = JoinSet::new();
     ends.spawn(other.drain.drain(TIMEOUT));
     let end = soon();
-    while one.client.call(address, CallKind::Agent, Bytes::new(), soon()).await.is_ok() {
+    while one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await.is_ok() {
         assert!(clock::now() < end, "the draining peer still accepts calls");
     }
-    let refused = one.client.call(address, CallKind::Agent, Bytes::new(), soon()).await;
+    let refused = one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await;
     assert_eq!(refused, Err(CallError::NotDone(NotDone::Closing)));
     gate.open.notify_waiters();
     assert_eq!(calls.join_next().await.expect("a call").expect("does not panic"), Ok(Bytes::new()));

@@ -38,6 +38,8 @@ pub struct FastPathRequest {
     pub origin: Option<HeaderValue>,
     /// The client closes the connection after the response.
     pub closes: bool,
+    /// The result of [`crate::headers::is_forwarded`] for the client's headers.
+    pub is_forwarded: bool,
     /// Length of the body in bytes, from `Content-Length`.
     pub length: u64,
 }
@@ -45,7 +47,14 @@ pub struct FastPathRequest {
 impl FastPathRequest {
     /// Parses the head at the start of `input`, and returns it with its length in bytes, or `None` if it does not
     /// qualify for the fast path. `peer` is the client's address, and `output` is a reused buffer.
-    pub fn read(input: &[u8], peer: &HeaderValue, header_bytes: usize, output: &mut BytesMut) -> Option<(Self, usize)> {
+    /// `is_own_token` recognizes the values of `Authorization` that must not be forwarded.
+    pub fn read(
+        input: &[u8],
+        peer: &HeaderValue,
+        header_bytes: usize,
+        is_own_token: impl Fn(&[u8]) -> bool,
+        output: &mut BytesMut,
+    ) -> Option<(Self, usize)> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
         let parsing = ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
@@ -69,13 +78,16 @@ impl FastPathRequest {
         output.clear();
         output.reserve(head + 256);
         output.extend_from_slice(target.as_bytes());
-        let RequestScan { length, traceparent, origin, closes } = rewrite(parsed.headers, peer, output)?;
+        let RequestScan { length, traceparent, origin, closes, is_forwarded } =
+            rewrite(parsed.headers, peer, is_own_token, output)?;
         if origin.is_some() && method == Method::OPTIONS {
             // The gateway itself answers CORS preflight requests.
             return None;
         }
         let (bytes, path, target) = (output.split().freeze(), path.len(), target.len());
-        Some((Self { method, is_async, bytes, name, path, target, traceparent, origin, closes, length }, head))
+        let request =
+            Self { method, is_async, bytes, name, path, target, traceparent, origin, closes, is_forwarded, length };
+        Some((request, head))
     }
 
     /// Returns the request path, without the query.
@@ -142,11 +154,17 @@ struct RequestScan {
     traceparent: Option<HeaderValue>,
     origin: Option<HeaderValue>,
     closes: bool,
+    is_forwarded: bool,
 }
 
 /// Writes the headers for the function, without `Host`. Returns `None` if the request needs hyper.
-fn rewrite(headers: &[Header<'_>], peer: &HeaderValue, output: &mut BytesMut) -> Option<RequestScan> {
-    let mut scan = RequestScan { length: 0, traceparent: None, origin: None, closes: false };
+fn rewrite(
+    headers: &[Header<'_>],
+    peer: &HeaderValue,
+    is_own_token: impl Fn(&[u8]) -> bool,
+    output: &mut BytesMut,
+) -> Option<RequestScan> {
+    let mut scan = RequestScan { length: 0, traceparent: None, origin: None, closes: false, is_forwarded: false };
     let (mut host, mut has_length, mut has_chain, mut has_host, mut has_proto) = (None, false, false, false, false);
     for Header { name, value } in headers {
         let start = output.len();
@@ -177,12 +195,13 @@ fn rewrite(headers: &[Header<'_>], peer: &HeaderValue, output: &mut BytesMut) ->
                 true
             }
             b"x-forwarded-for" if !has_chain => {
-                has_chain = true;
+                (has_chain, scan.is_forwarded) = (true, true);
                 write_value(output, &[value, b", ", peer.as_bytes()]);
                 continue;
             }
-            b"x-forwarded-host" => {
-                has_host = true;
+            name @ (b"x-forwarded-host" | b"x-real-ip" | b"forwarded" | b"via") => {
+                has_host |= name == b"x-forwarded-host";
+                scan.is_forwarded = true;
                 true
             }
             b"x-forwarded-proto" => {
@@ -190,6 +209,7 @@ fn rewrite(headers: &[Header<'_>], peer: &HeaderValue, output: &mut BytesMut) ->
                 true
             }
             b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect" | b"origin" => return None,
+            b"authorization" if is_own_token(value) => return None,
             name if is_hop_by_hop(name) || is_reserved(name) => return None,
             _ => true,
         };
@@ -305,7 +325,7 @@ mod tests {
     /// The head that the function gets.
     fn forward(input: &str) -> Option<String> {
         let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("pod:80"));
-        let (request, _length) = FastPathRequest::read(input.as_bytes(), &peer, 1000, &mut BytesMut::new())?;
+        let (request, _length) = FastPathRequest::read(input.as_bytes(), &peer, 1000, |_| false, &mut BytesMut::new())?;
         let mut output = BytesMut::new();
         request.write_head(&host, "/base", &mut output);
         Some(String::from_utf8(output.to_vec()).expect("text"))

@@ -20,6 +20,7 @@ use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::mpsc;
 
+use super::backlog::PendingEvent;
 use super::report::DeliveryReport;
 use super::{DeliveryTarget, Publishing};
 use crate::events::spool::Payload;
@@ -79,6 +80,7 @@ pub(super) fn start(
     core: &Rc<Core>,
     event: Rc<PublishedEvent>,
     target: DeliveryTarget,
+    pending: Option<Rc<PendingEvent>>,
     reports: mpsc::UnboundedSender<DeliveryReport>,
     mut drain: drain::Watch,
 ) {
@@ -88,7 +90,7 @@ pub(super) fn start(
         let delivering = Delivering::begin(&stats);
         let mut report = DeliveryReport::begin(&target);
         let further = drain.clone();
-        let delivery = deliver(&core, &event, target, &mut report, &reports, &further);
+        let delivery = deliver(&core, &event, target, pending, &mut report, &reports, &further);
         let outcome = tokio::select! {
             biased; // a finished delivery counts
             outcome = delivery => outcome,
@@ -128,6 +130,7 @@ async fn deliver(
     core: &Rc<Core>,
     event: &Rc<PublishedEvent>,
     target: DeliveryTarget,
+    pending: Option<Rc<PendingEvent>>,
     report: &mut DeliveryReport,
     reports: &mpsc::UnboundedSender<DeliveryReport>,
     drain: &drain::Watch,
@@ -137,13 +140,14 @@ async fn deliver(
             Some(attempts(core, event, Some(&function), &endpoint, report).await)
         }
         DeliveryTarget::External(endpoint) => Some(attempts(core, event, None, &endpoint, report).await),
+        DeliveryTarget::Overloaded(_) => Some(DeliveryOutcome::Overloaded),
         DeliveryTarget::Asleep(function) if function.endpoints.is_empty() && !function.spec.wake_on_event => {
             Some(DeliveryOutcome::Asleep)
         }
         DeliveryTarget::Asleep(function) => match awake(core, function).await {
             Ok(function) => {
                 for target in targets(function) {
-                    start(core, Rc::clone(event), target, reports.clone(), drain.clone());
+                    start(core, Rc::clone(event), target, pending.clone(), reports.clone(), drain.clone());
                 }
                 None
             }

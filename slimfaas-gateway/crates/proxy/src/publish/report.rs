@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::DeliveryTarget;
 use crate::body::Body;
 use crate::events::prefer::Preferences;
+use crate::visibility::is_inside;
 
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
@@ -40,7 +41,7 @@ impl DeliveryReport {
         let (function, target) = match target {
             DeliveryTarget::Replica(function, endpoint) => (Some(function), Some(Arc::clone(&endpoint.pod))),
             DeliveryTarget::External(endpoint) => (None, Some(Arc::clone(&endpoint.pod))),
-            DeliveryTarget::Asleep(function) => (Some(function), None),
+            DeliveryTarget::Asleep(function) | DeliveryTarget::Overloaded(function) => (Some(function), None),
         };
         Self {
             function: function.map(|function| Arc::clone(&function.id.name)),
@@ -75,10 +76,11 @@ struct Reports<'a> {
 }
 
 /// Waits for deliveries as long as the publisher asks for, and reports them on request. Reports for publishers from
-/// outside have neither replicas nor addresses.
+/// outside have neither replicas nor addresses, and with `hides_names` no functions either.
 pub(super) async fn answer(
     event: &str,
     publisher: &Caller,
+    hides_names: bool,
     preferences: Preferences,
     reports: &mut mpsc::UnboundedReceiver<DeliveryReport>,
 ) -> Response<Body> {
@@ -94,8 +96,14 @@ pub(super) async fn answer(
     if preferences.representation {
         // In an order that does not depend on timing.
         deliveries.sort_by(|a, b| (&a.namespace, &a.function, &a.target).cmp(&(&b.namespace, &b.function, &b.target)));
-        if matches!(publisher, Caller::Outside | Caller::Page) {
-            deliveries.iter_mut().for_each(|delivery| (delivery.target, delivery.error) = (None, None));
+        for delivery in &mut deliveries {
+            let is_foreign = delivery.namespace.as_deref().is_some_and(|namespace| !is_inside(publisher, namespace));
+            if is_foreign || publisher.is_external() {
+                (delivery.target, delivery.error) = (None, None);
+            }
+            if is_foreign && hides_names {
+                (delivery.function, delivery.namespace) = (None, None);
+            }
         }
         let reports = Reports { event, complete, deliveries };
         let text = serde_json::to_string(&reports).expect("our own types have string keys and finite numbers");

@@ -16,7 +16,7 @@ use slimfaas_runtime::net::upstream::UpstreamStream;
 use slimfaas_table::view::Endpoint;
 use tokio::io::AsyncWrite as _;
 
-use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
+use super::message::{BodyFraming, BodyPart, HEADS_MAX, Malformed, ResponseHead, read_response, write_header};
 use super::pool::{H1, Pool, PooledConnection};
 use crate::io::poll_write_all;
 use crate::request_body::{BodyFault, RequestBody};
@@ -66,7 +66,7 @@ pub(crate) async fn send<R: H1Request>(
             Some(kept) => (kept, false),
             // Boxed to keep the future of calls on pooled connections small.
             None => match Box::pin(pool.connect(endpoint)).await {
-                Ok(stream) => (Box::new(H1::new(stream, endpoint)), true),
+                Ok(stream) => (Box::new(H1::new(pool, stream, endpoint)), true),
                 // The request may have crashed this replica, so others do not get it.
                 Err(_) if is_repeated => return Err(H1Failure::NoResponse),
                 Err(_) => return Err(H1Failure::Unsent),
@@ -77,11 +77,15 @@ pub(crate) async fn send<R: H1Request>(
         }
         let may_repeat = !is_new && !is_repeated && request.is_repeatable();
         let mut upload = request.upload(endpoint);
+        let closes = upload.has_body() && may_ignore_body(endpoint, request.method());
+        if closes {
+            upload.announce_close();
+        }
         match connection.exchange(pool, request, &mut upload).await {
             Ok((head, framing, keeps_open)) => {
                 let connection = PooledConnection::new(pool, endpoint.id, connection);
                 let upload = (!upload.is_complete()).then(|| Box::new(upload));
-                return Ok((head, H1Body { connection, upload, framing, keeps_open }));
+                return Ok((head, H1Body { connection, upload, framing, keeps_open: keeps_open && !closes }));
             }
             Err(ExchangeFailure::Unsent) => {
                 request.take_back(upload);
@@ -95,6 +99,12 @@ pub(crate) async fn send<R: H1Request>(
             Err(ExchangeFailure::Body(fault)) => return Err(H1Failure::Body(fault)),
         }
     }
+}
+
+/// Returns whether the server may leave a body unread. On a persistent connection, some servers then parse it as the
+/// next request, which the gateway has not authorized and whose response another client would get (RFC 9110 §9.3.1).
+fn may_ignore_body(endpoint: &Endpoint, method: &Method) -> bool {
+    endpoint.closes_after_body || !matches!(*method, Method::POST | Method::PUT | Method::PATCH)
 }
 
 enum ExchangeFailure {
@@ -118,6 +128,7 @@ impl H1 {
         request: &mut R,
         upload: &mut H1Upload,
     ) -> Result<(R::Head, BodyFraming, bool), ExchangeFailure> {
+        let mut interim_heads = 0;
         poll_fn(|cx| {
             // The response may come before all of the request was sent.
             match upload.poll_send(&mut self.stream, cx) {
@@ -140,7 +151,7 @@ impl H1 {
                         Ok(read.map(|read| (read, head.body, head.keeps_open)))
                     };
                     let Some((length, answer)) = read_response(&self.input, request.method(), read)? else {
-                        if self.input.len() > pool.limits.header_bytes {
+                        if self.input.len() > pool.head_bytes_max() {
                             return Poll::Ready(Err(ExchangeFailure::Malformed));
                         }
                         break;
@@ -148,6 +159,10 @@ impl H1 {
                     self.input.advance(length);
                     if let Some(answer) = answer {
                         return Poll::Ready(Ok(answer));
+                    }
+                    interim_heads += 1;
+                    if interim_heads == HEADS_MAX {
+                        return Poll::Ready(Err(ExchangeFailure::Malformed));
                     }
                 }
             }
@@ -209,6 +224,19 @@ impl H1Upload {
         let mut frames = self.body?.frames;
         frames.put_back(self.data);
         Some(frames)
+    }
+
+    fn has_body(&self) -> bool {
+        self.body.is_some() || !self.data.is_empty()
+    }
+
+    /// Adds `Connection: close` to the unsent head. It comes first, since some servers read only one such header.
+    #[cold]
+    fn announce_close(&mut self) {
+        let line_end = self.start.iter().position(|byte| *byte == b'\n').expect("a head has a request line");
+        let headers = self.start.split_off(line_end + 1);
+        write_header(&mut self.start, "connection", b"close");
+        self.start.extend_from_slice(&headers);
     }
 
     fn is_complete(&self) -> bool {

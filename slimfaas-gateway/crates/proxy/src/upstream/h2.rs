@@ -10,10 +10,19 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use slimfaas_table::view::Endpoint;
 
+use super::h2_reader::limit_http2;
 use super::pool::Pool;
 use super::response::FunctionBody;
 use super::{ForwardFailure, Outbound, body_failure, failure_of};
 use crate::request_body::RequestBody;
+
+/// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in memory, so it must
+/// fit the budget of a connection. Adaptive windows would grow to 16 MiB.
+const STREAM_WINDOW: u32 = 64 << 10;
+const CONNECTION_WINDOW: u32 = 32 * STREAM_WINDOW;
+
+/// Bytes of a request body that are buffered for a function that does not read, besides the last piece.
+const SEND_BYTES: usize = 16 << 10;
 
 /// Runs hyper's tasks on this core.
 #[derive(Clone, Copy)]
@@ -32,8 +41,9 @@ where
 async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
     let stream = Box::pin(pool.connect(endpoint)).await.ok()?;
     let mut builder = http2::Builder::new(LocalExecutor);
-    builder.timer(TokioTimer::new()).adaptive_window(true);
-    let (sender, driver) = builder.handshake(TokioIo::new(stream)).await.ok()?;
+    builder.timer(TokioTimer::new()).max_send_buf_size(SEND_BYTES);
+    builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+    let (sender, driver) = builder.handshake(TokioIo::new(limit_http2(stream))).await.ok()?;
     hyper::rt::Executor::execute(&LocalExecutor, driver);
     pool.put_shared(endpoint, sender.clone());
     Some(sender)

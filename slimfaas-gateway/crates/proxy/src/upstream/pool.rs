@@ -15,6 +15,7 @@ use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector, U
 use slimfaas_table::reachability::Reachability;
 use slimfaas_table::view::Endpoint;
 
+use crate::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
 use crate::io::ReadBuffers;
 use crate::request_body::RequestBody;
 
@@ -42,7 +43,8 @@ const SERVICE_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The connections of one core.
 pub(crate) struct Pool {
-    pub(super) limits: PoolLimits,
+    limits: PoolLimits,
+    admission: Admission,
     buffers: Rc<ReadBuffers>,
     connector: Arc<UpstreamConnector>,
     h1: RefCell<BTreeMap<u64, Vec<IdleConnection>>>,
@@ -58,6 +60,7 @@ pub(crate) struct H1 {
     /// Bytes that were received and not consumed yet.
     pub(super) input: BytesMut,
     expires: Option<Instant>,
+    _counted: GaugeGuard,
 }
 
 /// Returns the time from which a connection that is opened now gets no more requests.
@@ -66,8 +69,9 @@ fn expiry(endpoint: &Endpoint) -> Option<Instant> {
 }
 
 impl H1 {
-    pub(super) fn new(stream: UpstreamStream, endpoint: &Endpoint) -> Self {
-        Self { stream, input: BytesMut::new(), expires: expiry(endpoint) }
+    pub(super) fn new(pool: &Pool, stream: UpstreamStream, endpoint: &Endpoint) -> Self {
+        pool.fit_buffers();
+        Self { stream, input: BytesMut::new(), expires: expiry(endpoint), _counted: pool.admission.upstream() }
     }
 
     /// Returns whether the connection can take another request.
@@ -86,7 +90,8 @@ impl H1 {
 
     /// Returns the stream and the bytes already received.
     pub(super) fn into_parts(self) -> (UpstreamStream, Bytes) {
-        (self.stream, self.input.freeze())
+        // A slice would pin the read buffer for as long as the stream is open.
+        (self.stream, Bytes::copy_from_slice(&self.input))
     }
 }
 
@@ -122,9 +127,15 @@ impl PooledConnection {
 }
 
 impl Pool {
-    pub(crate) fn new(limits: PoolLimits, buffers: Rc<ReadBuffers>, connector: Arc<UpstreamConnector>) -> Rc<Self> {
+    pub(crate) fn new(
+        limits: PoolLimits,
+        buffers: Rc<ReadBuffers>,
+        connector: Arc<UpstreamConnector>,
+        admission: Admission,
+    ) -> Rc<Self> {
         Rc::new(Self {
             limits,
+            admission,
             buffers,
             connector,
             h1: RefCell::default(),
@@ -132,6 +143,17 @@ impl Pool {
             h2: RefCell::default(),
             sweeping: Cell::new(false),
         })
+    }
+
+    /// Adapts the size of read buffers to the number of open connections.
+    fn fit_buffers(&self) {
+        self.buffers.set_small(self.admission.needs_small_buffers());
+    }
+
+    /// Returns the size in bytes beyond which an incomplete response head is rejected.
+    pub(super) fn head_bytes_max(&self) -> usize {
+        let configured = self.limits.header_bytes;
+        if self.admission.needs_small_buffers() { configured.min(SMALL_HEAD_BYTES) } else { configured }
     }
 
     /// Opens a connection. After a failure other endpoints are preferred for a while.
@@ -212,6 +234,7 @@ impl Pool {
             !kept.is_empty()
         });
         self.idle.set(idle.values().map(Vec::len).sum());
+        self.fit_buffers();
         let mut shared = self.h2.borrow_mut();
         shared.retain(|_, shared| {
             !shared.sender.is_closed() && now.duration_since(shared.used) < self.limits.idle_timeout

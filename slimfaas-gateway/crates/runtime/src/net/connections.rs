@@ -1,9 +1,11 @@
 //! Counts the open connections to servers, from the kernel's tables of sockets. Linux only.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
+
+use slimfaas_ebpf::contract::{ConnectionKey, SourceAddress};
 
 // TCP states, as `/proc/net/tcp` encodes them.
 const ESTABLISHED: &str = "01";
@@ -12,22 +14,34 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// Counts the inbound connections in the network namespace of a process. `proc` is the host's procfs.
+/// Lists the inbound connections in the network namespace of a process, with `pod` unset. `proc` is the host's procfs.
 ///
 /// # Errors
 ///
 /// Fails if the socket table cannot be read, for example because the process has exited.
-pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
-    let mut open = BTreeMap::<u16, usize>::new();
+pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<ConnectionKey>> {
+    let mut open = Vec::new();
     let mut served = BTreeSet::new();
-    each_socket(proc, &process.to_string(), |port, state, _client| {
+    each_socket(proc, &process.to_string(), |port, state, client| {
         if state == LISTEN {
             served.insert(port);
         } else if is_open(state) {
-            *open.entry(port).or_default() += 1;
+            open.push((port, connection(client, port).unwrap_or_default()));
         }
     })?;
-    Ok(open.into_iter().filter(|(port, _)| served.contains(port)).map(|(_, count)| count).sum())
+    Ok(open.into_iter().filter(|(port, _)| served.contains(port)).map(|(_, connection)| connection).collect())
+}
+
+/// Parses a remote address such as `0300000A:D431`, whose words are printed in host byte order.
+fn connection(client: &str, local_port: u16) -> Option<ConnectionKey> {
+    let (address, port) = client.split_once(':')?;
+    let word = |index: usize| u32::from_str_radix(address.get(index * 8..index * 8 + 8)?, 16).ok();
+    let source = match word(1) {
+        None => SourceAddress::from_ipv4(word(0)?),
+        Some(second) => SourceAddress::from_ipv6([word(0)?, second, word(2)?, word(3)?]),
+    };
+    let ports = (u32::from_str_radix(port, 16).ok()? << 16) | u32::from(local_port);
+    Some(ConnectionKey { pod: 0, source, ports: ports.to_be().into() })
 }
 
 /// Counts the TCP sockets in the network namespace of a process, including listeners. This is much cheaper than
@@ -116,7 +130,7 @@ mod tests {
         fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
         let check = |rows: &[&str], expected| {
             fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
-            assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), expected, "{rows:?}");
+            assert_eq!(to_servers_of(proc.path(), 7).expect("readable").len(), expected, "{rows:?}");
         };
         check(&[], 0);
         check(&[server], 0);
@@ -141,7 +155,7 @@ mod tests {
         assert_eq!(to_port(address.port()).expect("readable"), 0);
         let client = std::net::TcpStream::connect(address).expect("accepted");
         assert_eq!(to_port(address.port()).expect("readable"), 1);
-        assert!(to_servers_of(Path::new("/proc"), std::process::id()).expect("readable") > 0);
+        assert!(!to_servers_of(Path::new("/proc"), std::process::id()).expect("readable").is_empty());
         drop(client);
     }
 }

@@ -102,7 +102,7 @@ mod tests {
         for stream in [&client, &accepted] {
             // With a running agent, the caller is a process of the node or unknown.
             if let Some(reply) = kernel_caller(stream).expect("an answer") {
-                assert_eq!(reply.namespace.0, 0);
+                assert_eq!(reply.entry.namespace, slimfaas_ebpf::contract::NameDigest::NONE);
             }
         }
     }

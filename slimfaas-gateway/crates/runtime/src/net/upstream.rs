@@ -69,7 +69,12 @@ impl UpstreamConnector {
         handshake.await.map_err(UpstreamConnectError::Tls)
     }
 
-    async fn handshake(
+    /// Negotiates TLS on an open connection to the server named by `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is not trusted, or does not support the protocol.
+    pub async fn handshake(
         &self,
         stream: TcpStream,
         address: &Address,

@@ -1,11 +1,11 @@
 //! Configures glibc's allocator for small memory limits.
 
-/// Memory limit in bytes below which freed memory matters more than the speed of allocations.
+/// Memory limit in bytes up to which freed memory matters more than the speed of allocations.
 const SMALL_MEMORY_BYTES: u64 = 256 << 20;
 
 /// Makes the allocator retain less freed memory, if the limit of `memory` bytes is small.
 pub fn fit_allocator(memory: Option<u64>) {
-    if memory.is_some_and(|memory| memory < SMALL_MEMORY_BYTES) {
+    if memory.is_some_and(|memory| memory <= SMALL_MEMORY_BYTES) {
         retain_less();
     }
 }

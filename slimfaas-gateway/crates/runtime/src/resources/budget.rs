@@ -5,14 +5,14 @@
 //!
 //! | consumer | shares of memory | part of the volume |
 //! |---|---|---|
-//! | connections, with their heads and read buffers | 17 | |
+//! | connections, with their heads and read buffers | 16 | |
 //! | buffered bodies and uploads, doubled by copies and by the uploads of peers | 6 | |
 //! | wide HTTP/2 windows | 1 | |
-//! | events in delivery | 2 | 1/32 |
+//! | events in delivery | 7/4 | 1/32 |
 //! | API documents: parsed (2) and merged (1) | 3 | 1/128 |
 //! | jobs | 1 | 1/64 |
-//! | telemetry that waits for the collector | 1 | |
-//! | samples of scaling triggers | 1/2 | |
+//! | telemetry that waits for the collector | 1/2 | |
+//! | scaling triggers: samples, scrapes in flight and one evaluation, a third each | 9/4 | |
 //! | the history, doubled while it is saved | 1/2 | 1/128 |
 
 const KIB: u64 = 1 << 10;
@@ -65,10 +65,10 @@ impl ProcessBudget {
         let share = (memory - memory / 5 - PROGRAM_BYTES) / 32;
         let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         Self {
-            connections: (17 * share / CONNECTION_BYTES).min(16_384),
+            connections: (16 * share / CONNECTION_BYTES).min(16_384),
             body_memory: (3 * share).min(24 * MIB),
             wide_windows: narrow((share / MIB).min(32)),
-            event_memory: 2 * share,
+            event_memory: 7 * share / 4,
             event_files: (volume / 32).min(2 * GIB),
             parsed_document: narrow((2 * share).min(64 * MIB)),
             merged_documents: narrow(share.min(64 * MIB)),
@@ -76,8 +76,8 @@ impl ProcessBudget {
             stored_documents: (volume / 128).min(share / 2).min(64 * MIB),
             // Only the specs of schedules stay in memory.
             job_specs: (volume / 512).min(share / 2),
-            telemetry: narrow(share.min(16 * MIB)),
-            samples: narrow(share / 2),
+            telemetry: narrow((share / 2).min(16 * MIB)),
+            samples: narrow(3 * share / 4),
             history: narrow((volume / 128 / 6).min(share / 4).min(8 * MIB)),
         }
     }
@@ -94,7 +94,7 @@ mod tests {
             let connections = budget.connections * CONNECTION_BYTES + budget.wide_windows as u64 * MIB;
             let requests = 2 * budget.body_memory + budget.event_memory + 2 * budget.job_specs;
             let documents = budget.parsed_document + budget.merged_documents;
-            let others = (documents + budget.telemetry + budget.samples + 2 * budget.history) as u64;
+            let others = (documents + budget.telemetry + 3 * budget.samples + 2 * budget.history) as u64;
             assert!(PROGRAM_BYTES + memory / 5 + connections + requests + others <= memory, "{budget:?}");
             assert!(budget.body_memory >= 2 * MIB, "an upload takes 1 MiB, and must leave room for other bodies");
         }
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn connections_follow_the_memory_limit() {
-        for (memory, connections) in [(Some(0), 170), (Some(76 * MIB), 257), (Some(256 * MIB), 1236), (None, 16_384)] {
+        for (memory, connections) in [(Some(0), 160), (Some(76 * MIB), 241), (Some(256 * MIB), 1163), (None, 16_384)] {
             assert_eq!(ProcessBudget::new(u64::MAX, memory).connections, connections, "{memory:?}");
         }
     }

@@ -1,66 +1,180 @@
 //! Reads metrics in the Prometheus text format over HTTP.
+//!
+//! Functions choose the URLs of their sources. To prevent server-side request forgery (SSRF), those requests carry no
+//! identity, follow no redirect, and are not sent to addresses at which the gateway's location is a credential.
 
-use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use http::uri::{Authority, PathAndQuery};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty};
-use slimfaas_runtime::net::https::{self, HttpsClient, TrustRoots};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use slimfaas_model::address::Address;
+use slimfaas_runtime::net::upstream::{UpstreamConnector, UpstreamStream};
+use slimfaas_runtime::net::{self, TcpStream};
+use tokio::sync::Notify;
 
+use super::budget::TriggerBudget;
 use crate::triggers::samples::{MetricValue, ScrapeError, ScrapeParser};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum duration of a scrape.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct MetricsClient(HttpsClient<Empty<Bytes>>);
+/// Size of a connection's read buffer, and so the limit of a response's head.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// Work of a connection, and of a chunk of its body, in the units of `eval`.
+const CONNECTION_WORK: usize = 32 << 10;
+const CHUNK_WORK: usize = 1 << 10;
+
+/// Metadata and credential services outside the link-local ranges: Alibaba Cloud, Azure, AWS (two), Google Cloud.
+const METADATA_SERVICES: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// Opens one connection for each scrape, so that no memory is held between scrapes.
+pub(super) struct MetricsClient {
+    tls: UpstreamConnector,
+    allows_loopback: bool,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MetricsFetchError {
+    #[error("failed to connect: {0}")]
+    Connect(#[from] io::Error),
+    #[error("{0} is a link-local, loopback or metadata address: use the exporter's Service")]
+    Forbidden(IpAddr),
+    #[error("TLS handshake failed: {0:.200}")]
+    Tls(String),
+    #[error("the URL is invalid: {0}")]
+    Url(#[from] http::Error),
     #[error("the request failed: {0}")]
-    Request(#[from] hyper_util::client::legacy::Error),
-    #[error("the response ended early: {0}")]
-    Body(#[from] hyper::Error),
+    Request(#[from] hyper::Error),
     #[error("the response has the status {0}")]
     Status(StatusCode),
     #[error(transparent)]
     Content(#[from] ScrapeError),
-    #[error("no response within {} s", TIMEOUT.as_secs())]
-    Timeout,
+    #[error("no complete response within {} s (a private source needs SlimFaas/OpenPorts)", .0.as_secs())]
+    Timeout(Duration),
 }
 
 impl MetricsClient {
-    pub(super) fn new() -> Self {
-        // Without the system's CA certificates, only sources without TLS work.
-        let client = https::client(TrustRoots::System, false).or_else(|_none| https::client(TrustRoots::None, false));
-        Self(client.expect("no file is read"))
+    pub(super) fn new(allows_loopback: bool) -> Self {
+        Self { tls: UpstreamConnector::new(false), allows_loopback }
     }
 
-    /// Scrapes the values of `metrics`. A response is accepted as a whole or not at all.
+    /// Scrapes a source or a function's own pod. A response is accepted as a whole or not at all.
     pub(super) async fn fetch(
         &self,
-        url: Uri,
-        metrics: &BTreeSet<String>,
+        url: &Uri,
+        is_source: bool,
+        mut parser: ScrapeParser<'_>,
+        budget: &TriggerBudget,
     ) -> Result<Vec<MetricValue>, MetricsFetchError> {
-        tokio::time::timeout(TIMEOUT, self.read(url, metrics)).await.map_err(|_elapsed| MetricsFetchError::Timeout)?
+        budget.throttle(CONNECTION_WORK).await;
+        let mut request = request(url, is_source)?;
+        // hyper would skip any number of interim responses, without throttling.
+        let interim = Arc::new(Notify::new());
+        let notify = Arc::clone(&interim);
+        hyper::ext::on_informational(&mut request, move |_| notify.notify_one());
+        let stream = TokioIo::new(Box::pin(self.connect(url, is_source)).await?);
+        let (mut sender, connection) = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(stream).await?;
+        let values = async move {
+            let response = tokio::select! {
+                biased;
+                () = interim.notified() => return Err(MetricsFetchError::Status(StatusCode::CONTINUE)),
+                response = sender.send_request(request) => response?,
+            };
+            if response.status() != StatusCode::OK {
+                return Err(MetricsFetchError::Status(response.status()));
+            }
+            let mut body = response.into_body();
+            while let Some(frame) = body.frame().await {
+                let before = parser.work();
+                parser = parser.push(&frame?.into_data().unwrap_or_default())?;
+                budget.throttle(CHUNK_WORK + parser.work() - before).await;
+            }
+            Ok(parser.finish()?)
+        };
+        // Errors that affect the response also reach its body, which may be read after the connection has ended.
+        net::drive(values, connection.map(|_ended| Ok(()))).await
     }
 
-    async fn read(&self, url: Uri, metrics: &BTreeSet<String>) -> Result<Vec<MetricValue>, MetricsFetchError> {
-        let request = Request::get(url)
-            .header(header::ACCEPT, "text/plain;version=0.0.4")
-            .header(header::USER_AGENT, "slimfaas-scaler")
-            .body(Empty::new())
-            .expect("a valid URL and constant headers");
-        let response = self.0.request(request).await?;
-        if response.status() != StatusCode::OK {
-            return Err(MetricsFetchError::Status(response.status()));
+    async fn connect(&self, url: &Uri, is_source: bool) -> Result<UpstreamStream, MetricsFetchError> {
+        let (host, is_https) = (url.host().unwrap_or_default(), url.scheme_str() == Some("https"));
+        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        let address = Address::Host(host.trim_matches(['[', ']']).into(), port);
+        let stream = if is_source {
+            self.connect_to_source(&format!("{host}:{port}")).await?
+        } else {
+            net::connect(&address, TIMEOUT).await?
+        };
+        if !is_https {
+            return Ok(UpstreamStream::Plain(stream));
         }
-        let mut body = response.into_body();
-        let mut parser = ScrapeParser::new(metrics);
-        while let Some(frame) = body.frame().await {
-            if let Some(data) = frame?.data_ref() {
-                parser = parser.push(data)?;
+        self.tls.handshake(stream, &address, false).await.map_err(|error| MetricsFetchError::Tls(error.to_string()))
+    }
+
+    /// Connects to the very addresses that were checked, so that DNS cannot change them in between.
+    async fn connect_to_source(&self, host_and_port: &str) -> Result<TcpStream, MetricsFetchError> {
+        let mut failure = MetricsFetchError::Connect(io::ErrorKind::NotFound.into());
+        for address in net::resolve_all(host_and_port).await? {
+            if is_forbidden(address.ip(), self.allows_loopback) {
+                return Err(MetricsFetchError::Forbidden(address.ip()));
+            }
+            match net::connect_anonymously(address).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => failure = error.into(),
             }
         }
-        Ok(parser.finish()?)
+        Err(failure)
+    }
+}
+
+fn request(url: &Uri, is_source: bool) -> http::Result<Request<Empty<Bytes>>> {
+    let request = Request::get(url.path_and_query().map_or("/", PathAndQuery::as_str))
+        .header(header::HOST, url.authority().map_or("", Authority::as_str))
+        .header(header::ACCEPT, "text/plain;version=0.0.4")
+        .header(header::USER_AGENT, "slimfaas-scaler")
+        .header(header::CONNECTION, "close");
+    // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the request external.
+    let request = if is_source { request.header(header::ORIGIN, "null") } else { request };
+    request.body(Empty::new())
+}
+
+fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {
+    let ip = ip.to_canonical();
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    is_link_local || METADATA_SERVICES.contains(&ip) || (!allows_loopback && (ip.is_loopback() || ip.is_unspecified()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forbids_addresses_that_trust_their_neighbors() {
+        for (addresses, on_kubernetes, elsewhere) in [
+            ("169.254.169.254 ::ffff:169.254.170.23 fe80::1 fd00:ec2::254", true, true),
+            ("127.0.0.6 ::1 ::ffff:127.0.0.1 0.0.0.0 ::", true, false),
+            ("10.96.0.7 fd00::7 192.0.2.1", false, false),
+        ] {
+            for ip in addresses.split(' ').map(|ip| ip.parse::<IpAddr>().unwrap()) {
+                assert_eq!((is_forbidden(ip, false), is_forbidden(ip, true)), (on_kubernetes, elsewhere), "{ip}");
+            }
+        }
     }
 }

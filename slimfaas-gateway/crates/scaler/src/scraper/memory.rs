@@ -1,4 +1,4 @@
-//! The state of one function's triggers: parsed queries, samples, and the scaling history. Pure.
+//! The state of one function's triggers: queries, samples, and the scaling history. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -10,10 +10,10 @@ use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
 use slimfaas_runtime::clock::Tick;
 use slimfaas_table::view::Function;
 
-use crate::triggers::eval;
+use crate::triggers::eval::{self, EvalError};
 use crate::triggers::policy::{ScaleHistory, TriggerReading, replicas_by_triggers};
-use crate::triggers::promql::{self, Query};
-use crate::triggers::samples::{Labels, MetricValue, Samples};
+use crate::triggers::promql::{self, Query, QueryError};
+use crate::triggers::samples::{Labels, MetricValue, Samples, SamplesFull};
 
 /// Number of scrape intervals without a response after which a source's values are stale.
 const INTERVALS_KEPT: u32 = 3;
@@ -26,8 +26,9 @@ const IN_FLIGHT: &str = "slimfaas_function_queue_in_flight_items";
 const RETRY_PENDING: &str = "slimfaas_function_queue_retry_pending_items";
 
 pub(super) struct TriggerMemory {
-    /// Parsed queries, in the order of the triggers.
-    queries: Vec<Result<Query, String>>,
+    /// Syntax errors, in the order of the triggers. Valid queries are parsed for each evaluation, because their
+    /// compiled form can be a thousand times as large as their text.
+    errors: Vec<Option<QueryError>>,
     /// Sources by name; `None` stands for the function's pods and the gateway.
     pub(super) sources: BTreeMap<Option<String>, ScrapedSource>,
     /// Maximum age of a sample that an instant selector uses.
@@ -44,30 +45,41 @@ pub(super) struct ScrapedSource {
     answered: Option<Duration>,
     /// Error of the last scrape, if it failed.
     problem: Option<String>,
+    /// A response of this round did not fit, so a sum of the others would be too low.
+    is_full: bool,
+}
+
+/// The reason why a scrape or a trigger has no result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TriggerError {
+    #[error(transparent)]
+    Full(#[from] SamplesFull),
+    #[error(transparent)]
+    Invalid(#[from] QueryError),
+    #[error(transparent)]
+    Evaluation(#[from] EvalError),
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 impl TriggerMemory {
     pub(super) fn new(function: &FunctionId, scale: &ScaleSpec, interval: Duration) -> Self {
         let look_back = interval * INTERVALS_KEPT;
-        let parse = |trigger: &ScaleTrigger| {
-            let query = promql::replace_placeholders(&trigger.query, &function.name, &function.namespace);
-            promql::parse(&query).map_err(|error| error.to_string())
-        };
-        let queries: Vec<_> = scale.triggers.iter().map(parse).collect();
-        let mut sources = BTreeMap::new();
-        for name in scale.triggers.iter().map(|trigger| trigger.source.clone()) {
-            let own = scale.triggers.iter().zip(&queries).filter(|(trigger, _)| trigger.source == name);
-            let own: Vec<&Query> = own.filter_map(|(_, query)| query.as_ref().ok()).collect();
-            let window = own.iter().map(|query| query.range).max().unwrap_or_default().max(look_back);
-            let metrics = own.iter().flat_map(|query| query.metrics.iter().cloned()).collect();
-            sources.entry(name).or_insert_with(|| ScrapedSource {
-                metrics,
-                samples: Samples::new(window),
-                answered: None,
-                problem: None,
-            });
+        let (mut needs, mut errors) = (BTreeMap::new(), Vec::new());
+        for trigger in &scale.triggers {
+            let (metrics, window) = needs.entry(trigger.source.clone()).or_insert((BTreeSet::new(), look_back));
+            let query = parse(function, trigger);
+            if let Ok(query) = &query {
+                metrics.extend(query.metrics.iter().cloned());
+                *window = query.range.max(*window);
+            }
+            errors.push(query.err());
         }
-        Self { queries, sources, look_back, steps: ScaleHistory::default(), replicas: None }
+        let sources = needs.into_iter().map(|(name, (metrics, window))| {
+            let samples = Samples::new(window);
+            (name, ScrapedSource { metrics, samples, answered: None, problem: None, is_full: false })
+        });
+        Self { errors, sources: sources.collect(), look_back, steps: ScaleHistory::default(), replicas: None }
     }
 
     /// Divides `bytes` of memory for samples among the sources.
@@ -94,21 +106,26 @@ impl TriggerMemory {
         source: Option<&str>,
         pod: &str,
         at: Tick,
-        values: Result<Vec<MetricValue>, String>,
+        values: Result<Vec<MetricValue>, TriggerError>,
     ) {
         let Some(known) = self.sources.get_mut(&source.map(str::to_owned)) else { return };
         let at = Duration::from_millis(at.0);
         let instance = source.is_none().then_some(pod);
-        let recorded =
-            values.and_then(|values| known.samples.record(at, instance, values).map_err(|error| error.to_string()));
-        match recorded {
+        match values.and_then(|values| Ok(known.samples.record(at, instance, values)?)) {
             Ok(()) => (known.answered, known.problem) = (Some(at), None),
-            Err(problem) => known.problem = Some(problem),
+            Err(TriggerError::Full(_)) => known.is_full = true,
+            Err(problem) => known.problem = Some(problem.to_string()),
         }
     }
 
-    /// Evaluates all triggers at `now`.
-    pub(super) fn evaluate(&mut self, function: &Function, scale: &ScaleSpec, now: Tick) -> TriggerResult {
+    /// Evaluates all triggers at `now`, and subtracts the cost from `work`.
+    pub(super) fn evaluate(
+        &mut self,
+        function: &Function,
+        scale: &ScaleSpec,
+        now: Tick,
+        work: &mut usize,
+    ) -> TriggerResult {
         let current = function.replicas_requested;
         let now = Duration::from_millis(now.0);
         self.record_queue(function, now);
@@ -116,20 +133,15 @@ impl TriggerMemory {
         if let Some(former) = self.replicas.replace(current).filter(|former| *former > 0 && *former != current) {
             self.steps.changed(now, former, current);
         }
-        let values: Vec<Result<f64, String>> = scale
-            .triggers
+        let values = scale.triggers.iter().zip(&self.errors).map(|(trigger, error)| match error {
+            Some(error) => Err(TriggerError::Invalid(error.clone())),
+            None => self.value(function, trigger, now, work),
+        });
+        let values: Vec<Result<f64, TriggerError>> = values.collect();
+        self.sources.values_mut().for_each(|source| source.is_full = false);
+        let is_over_budget = values
             .iter()
-            .zip(&self.queries)
-            .map(|(trigger, query)| {
-                let query = query.as_ref().map_err(String::clone)?;
-                let source = self.sources.get(&trigger.source).ok_or("there is no such source")?;
-                let is_silent = trigger.source.is_none() && !function.spec.metrics.is_on;
-                let missing = if is_silent { NOT_SCRAPED } else { "no metrics were read yet" };
-                source
-                    .value(query, now, self.look_back)
-                    .unwrap_or_else(|| Err(source.problem.clone().unwrap_or_else(|| missing.to_owned())))
-            })
-            .collect();
+            .any(|value| matches!(value, Err(TriggerError::Full(_) | TriggerError::Evaluation(EvalError::OverBudget))));
         let readings = scale.triggers.iter().zip(&values).map(|(trigger, value)| TriggerReading {
             metric_type: trigger.metric_type,
             threshold: trigger.threshold,
@@ -140,14 +152,37 @@ impl TriggerMemory {
         // The scaler applies the minimum for the time of day.
         let replicas_min = function.spec.minimums().map(|(idle, _)| idle).min().unwrap_or(0);
         let replicas = wanted.map(|wanted| self.steps.allowed(now, current, wanted, replicas_min, scale));
-        let status = |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, String>)| TriggerStatus {
+        let status = |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, TriggerError>)| TriggerStatus {
             name,
             threshold: trigger.threshold,
             value: value.as_ref().ok().copied(),
-            problem: value.err(),
+            problem: value.err().map(|error| error.to_string()),
         };
         let triggers = scale.triggers.iter().zip(names(&scale.triggers)).zip(values).map(status).collect();
-        TriggerResult { replicas, triggers }
+        let sample_bytes = self.sources.values().map(|source| source.samples.bytes()).sum();
+        TriggerResult { replicas, triggers, sample_bytes, is_over_budget }
+    }
+
+    fn value(
+        &self,
+        function: &Function,
+        trigger: &ScaleTrigger,
+        now: Duration,
+        work: &mut usize,
+    ) -> Result<f64, TriggerError> {
+        let source = self.sources.get(&trigger.source).expect("each trigger's source has an entry");
+        if source.is_full {
+            return Err(SamplesFull.into());
+        }
+        if source.answered.is_none_or(|answered| now.saturating_sub(answered) >= self.look_back) {
+            let is_silent = trigger.source.is_none() && !function.spec.metrics.is_on;
+            let missing = if is_silent { NOT_SCRAPED } else { "no metrics were read yet" };
+            return Err(TriggerError::Unavailable(source.problem.as_deref().unwrap_or(missing).to_owned()));
+        }
+        if *work == 0 {
+            return Err(EvalError::OverBudget.into());
+        }
+        Ok(eval::evaluate_within(&parse(&function.id, trigger)?, &source.samples, now, self.look_back, work)?)
     }
 
     /// Records the gauges of the function's queue, as if its pods had served them.
@@ -179,12 +214,8 @@ fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
     })
 }
 
-impl ScrapedSource {
-    /// Evaluates `query`; returns `None` if the source has no recent scrape.
-    fn value(&self, query: &Query, now: Duration, look_back: Duration) -> Option<Result<f64, String>> {
-        self.answered.filter(|answered| now.saturating_sub(*answered) < look_back)?;
-        Some(eval::evaluate(query, &self.samples, now, look_back).map_err(|error| error.to_string()))
-    }
+fn parse(function: &FunctionId, trigger: &ScaleTrigger) -> Result<Query, QueryError> {
+    promql::parse(&promql::replace_placeholders(&trigger.query, &function.name, &function.namespace))
 }
 
 #[cfg(test)]

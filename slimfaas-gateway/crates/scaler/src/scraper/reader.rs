@@ -17,9 +17,6 @@ use crate::triggers::samples::Samples;
 /// the evaluation.
 const COPIED_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of regular expressions in one query; each may compile to 256 KiB.
-const REGEXES_MAX: usize = 8;
-
 /// A handle to the samples of all functions. Only the gateway that scales has any. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct SampleReader(Arc<Mutex<BTreeMap<FunctionId, SharedMemory>>>);
@@ -46,9 +43,6 @@ pub enum SampleQueryError {
     /// The query is malformed or unsupported.
     #[error(transparent)]
     Invalid(#[from] QueryError),
-    /// The query has too many regular expressions.
-    #[error("the query has more than {} regular expressions: split it", REGEXES_MAX)]
-    TooManyRegexes,
     /// The query's metrics have too many samples.
     #[error("the query reads more than {} bytes of samples: name one function, or fewer metrics", COPIED_BYTES_MAX)]
     TooManySamples,
@@ -87,9 +81,6 @@ impl SampleReader {
         source: Option<String>,
         at: Tick,
     ) -> Result<f64, SampleQueryError> {
-        if query.matches("=~").chain(query.matches("!~")).count() > REGEXES_MAX {
-            return Err(SampleQueryError::TooManyRegexes);
-        }
         let query = match functions {
             [only] => promql::parse(&promql::replace_placeholders(query, &only.name, &only.namespace))?,
             _ => promql::parse(query)?,

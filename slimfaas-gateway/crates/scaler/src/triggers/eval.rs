@@ -4,6 +4,8 @@
 //!   divides by the whole range, which underestimates a new pod.
 //! - A selector without series is an error: a missing value is never zero.
 //! - The result is one number: the sum of the series, or their maximum under `max_over_time`.
+//!
+//! Work is counted in units of about one byte read, which take a few nanoseconds each.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,6 +16,12 @@ use super::samples::{Labels, Sample, Samples};
 
 /// Smaller relative differences between the buckets of a histogram are rounding errors.
 const BUCKET_TOLERANCE: f64 = 1e-12;
+
+/// Maximum work of all triggers of a function in one round: several usual queries over 10,000 series.
+pub(crate) const WORK_MAX: usize = 64 << 20;
+
+/// Work of one step for one series, without its labels and samples.
+const SERIES_WORK: usize = 128;
 
 /// The result of a query before it becomes one number.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,6 +41,8 @@ pub enum EvalError {
     NoResult,
     /// The result is negative, infinite or not a number.
     Unusable(f64),
+    /// The query needs more work, or more memory for intermediate results, than its budget allows.
+    OverBudget,
 }
 
 impl fmt::Display for EvalError {
@@ -41,6 +51,7 @@ impl fmt::Display for EvalError {
             Self::NoSeries(metric) => write!(f, "no series of `{metric}` matches and has enough recent samples"),
             Self::NoResult => write!(f, "the result is empty: no series have equal labels, or a histogram has no `le`"),
             Self::Unusable(value) => write!(f, "the result is {value}; expected a finite number that is not negative"),
+            Self::OverBudget => write!(f, "the evaluation budget is exceeded: use fewer series or simpler queries"),
         }
     }
 }
@@ -52,7 +63,20 @@ impl std::error::Error for EvalError {}
 /// # Errors
 /// Fails if there is no usable number; then the trigger must not lead to fewer replicas.
 pub fn evaluate(query: &Query, samples: &Samples, now: Duration, look_back: Duration) -> Result<f64, EvalError> {
-    let evaluation = Evaluation { samples, now, look_back };
+    let mut work = WORK_MAX;
+    evaluate_within(query, samples, now, look_back, &mut work)
+}
+
+/// Evaluates as [`evaluate`] does, and subtracts the work of parsing and evaluating from `work`.
+pub(crate) fn evaluate_within(
+    query: &Query,
+    samples: &Samples,
+    now: Duration,
+    look_back: Duration,
+    work: &mut usize,
+) -> Result<f64, EvalError> {
+    let mut evaluation = Evaluation { samples, now, look_back, work, held_bytes: 0 };
+    evaluation.charge(query.work)?;
     let value = evaluation.number(&query.root)?;
     if value.is_finite() && value >= 0.0 { Ok(value) } else { Err(EvalError::Unusable(value)) }
 }
@@ -60,24 +84,46 @@ pub fn evaluate(query: &Query, samples: &Samples, now: Duration, look_back: Dura
 /// Evaluates a query without reducing its series to one number.
 ///
 /// # Errors
-/// Fails if a selector found no series.
+/// Fails if a selector found no series, or the budget is exceeded.
 pub fn evaluate_series(
     query: &Query,
     samples: &Samples,
     now: Duration,
     look_back: Duration,
 ) -> Result<Value, EvalError> {
-    Evaluation { samples, now, look_back }.value(&query.root)
+    let mut work = WORK_MAX;
+    Evaluation { samples, now, look_back, work: &mut work, held_bytes: 0 }.value(&query.root)
 }
 
 struct Evaluation<'a> {
     samples: &'a Samples,
     now: Duration,
     look_back: Duration,
+    /// Remaining work.
+    work: &'a mut usize,
+    /// Size of the left operands that wait for their right ones.
+    held_bytes: usize,
 }
 
 impl Evaluation<'_> {
-    fn number(&self, expression: &Expression) -> Result<f64, EvalError> {
+    fn charge(&mut self, work: usize) -> Result<(), EvalError> {
+        *self.work = self.work.saturating_sub(work);
+        if *self.work == 0 { Err(EvalError::OverBudget) } else { Ok(()) }
+    }
+
+    /// Evaluates both sides of an operator. Nested operators may hold as much memory as the samples may.
+    fn operands(&mut self, left: &Expression, right: &Expression) -> Result<(Value, Value), EvalError> {
+        let (left, held_before) = (self.value(left)?, self.held_bytes);
+        self.held_bytes += left.size(size_of::<(Labels, f64)>());
+        if self.held_bytes > self.samples.limit() {
+            return Err(EvalError::OverBudget);
+        }
+        let right = self.value(right)?;
+        self.held_bytes = held_before;
+        Ok((left, right))
+    }
+
+    fn number(&mut self, expression: &Expression) -> Result<f64, EvalError> {
         match self.value(expression)? {
             Value::Number(number) => Ok(number),
             Value::Series(series) => {
@@ -88,12 +134,14 @@ impl Evaluation<'_> {
         }
     }
 
-    fn value(&self, expression: &Expression) -> Result<Value, EvalError> {
-        Ok(match expression {
+    fn value(&mut self, expression: &Expression) -> Result<Value, EvalError> {
+        let now = self.now;
+        let value = match expression {
             Expression::Number(number) => Value::Number(*number),
             Expression::Negate(of) => self.value(of)?.map(|value| -value),
             Expression::Binary { operator, left, right } => {
-                combine(self.value(left)?, self.value(right)?, |a, b| match operator {
+                let (left, right) = self.operands(left, right)?;
+                combine(left, right, |a, b| match operator {
                     Operator::Add => a + b,
                     Operator::Subtract => a - b,
                     Operator::Multiply => a * b,
@@ -104,12 +152,16 @@ impl Evaluation<'_> {
                 self.select(selector, self.look_back, |samples| Some(samples.last()?.value))?
             }
             Expression::OverTime { function, selector, range } => {
-                self.select(selector, *range, |samples| over_time(*function, samples, self.now, *range))?
+                self.select(selector, *range, |samples| over_time(*function, samples, now, *range))?
             }
-            Expression::Aggregate { by, grouping, of } => match self.value(of)? {
-                Value::Series(series) => Value::Series(aggregate(*by, grouping, series)),
-                number @ Value::Number(_) => number,
-            },
+            Expression::Aggregate { by, grouping, of } => {
+                let of = self.value(of)?;
+                self.charge(of.size(0) * grouping.labels.len())?;
+                match of {
+                    Value::Series(series) => Value::Series(aggregate(*by, grouping, series)),
+                    number @ Value::Number(_) => number,
+                }
+            }
             Expression::Extreme { is_max, of } => {
                 let numbers = of.iter().map(|of| self.number(of)).collect::<Result<Vec<f64>, _>>()?;
                 let combine = if *is_max { f64::max } else { f64::min };
@@ -124,29 +176,46 @@ impl Evaluation<'_> {
                     number @ Value::Number(_) => number,
                 }
             }
-        })
+        };
+        // Pays in advance for the step that consumes the value.
+        self.charge(value.size(SERIES_WORK))?;
+        Ok(value)
     }
 
     /// One value for each series that matches and has enough samples in the range.
     fn select(
-        &self,
+        &mut self,
         selector: &Selector,
         range: Duration,
         value: impl Fn(&[Sample]) -> Option<f64>,
     ) -> Result<Value, EvalError> {
-        let is_match =
-            |labels: &Labels| selector.matchers.iter().all(|matcher| matcher.matches(labels.get(&matcher.label)));
-        let series = self.samples.select(&selector.metric, self.now, range).filter(|(labels, _)| is_match(labels));
-        let series = series.filter_map(|(labels, samples)| {
+        let (stored, mut series) = (self.samples, Vec::new());
+        'series: for (labels, samples) in stored.select(&selector.metric, self.now, range) {
+            self.charge(SERIES_WORK)?;
+            for matcher in &selector.matchers {
+                let text = labels.get(&matcher.label);
+                self.charge(labels.bytes() + matcher.work(text))?;
+                if !matcher.matches(text) {
+                    continue 'series;
+                }
+            }
             let samples: Vec<Sample> = samples.copied().collect();
-            Some((labels.clone(), value(&samples)?))
-        });
-        let series: Vec<(Labels, f64)> = series.collect();
+            self.charge(samples.len())?;
+            series.extend(value(&samples).map(|value| (labels.clone(), value)));
+        }
         if series.is_empty() { Err(EvalError::NoSeries(selector.metric.clone())) } else { Ok(Value::Series(series)) }
     }
 }
 
 impl Value {
+    /// Returns the bytes of all labels, plus `per_series` for each series.
+    fn size(&self, per_series: usize) -> usize {
+        match self {
+            Self::Number(_) => 0,
+            Self::Series(series) => series.iter().map(|(labels, _)| per_series + labels.bytes()).sum(),
+        }
+    }
+
     fn map(self, change: impl Fn(f64) -> f64) -> Self {
         match self {
             Self::Number(number) => Self::Number(change(number)),

@@ -3,16 +3,20 @@
 //! `min(a, b)` and `max(a, b)` are extensions from SlimFaas (.NET).
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
-use regex::{Regex, RegexBuilder};
+use regex_automata::nfa::thompson::pikevm::PikeVM;
+use regex_automata::nfa::thompson::{NFA, WhichCaptures};
+use regex_automata::util::syntax;
 
 /// Numbers, selectors, operators, calls, parentheses and labels of one query. Bounds the recursion and the work here
 /// and in `eval`.
 const STEPS_MAX: usize = 128;
-/// Compiled size of one regular expression; `\w` needs a fifth of it.
-const REGEX_BYTES_MAX: usize = 256 << 10;
+const QUERY_BYTES_MAX: usize = 4096;
+/// Compiled size of all regular expressions of one query; a character needs about 32 bytes.
+const REGEX_BYTES_MAX: usize = 64 << 10;
 const RANGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const FUNCTIONS: &str = "rate, increase, max_over_time, min_over_time, avg_over_time, sum, min, max, avg, count, \
@@ -30,6 +34,8 @@ pub struct Query {
     pub metrics: BTreeSet<String>,
     /// The longest range. Instant selectors need the look-back time on top of it.
     pub range: Duration,
+    /// Work that parsing took, in the units of `eval`.
+    pub(super) work: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -112,15 +118,24 @@ pub(super) struct Matcher {
 #[derive(Clone, Debug)]
 enum Pattern {
     Text(String),
-    Regex(Regex),
+    /// Unlike faster engines, this one has a known worst case and keeps no cache.
+    Regex(PikeVM),
 }
 
 impl Matcher {
+    /// Returns an upper bound on the work of testing `value`, in the units of `eval`.
+    pub(super) fn work(&self, value: &str) -> usize {
+        match &self.pattern {
+            Pattern::Text(_) => 1,
+            Pattern::Regex(regex) => (value.len() + 1) * (regex.get_nfa().memory_usage() / 8),
+        }
+    }
+
     /// Tests a label's value, which is empty if the series does not have the label.
     pub(super) fn matches(&self, value: &str) -> bool {
         let is_match = match &self.pattern {
             Pattern::Text(text) => text == value,
-            Pattern::Regex(regex) => regex.is_match(value),
+            Pattern::Regex(regex) => regex.is_match(&mut regex.create_cache(), value),
         };
         is_match != self.is_negated
     }
@@ -153,7 +168,7 @@ impl fmt::Display for QueryError {
     }
 }
 
-impl std::error::Error for QueryError {}
+impl Error for QueryError {}
 
 /// Replaces `${app}` and `${namespace}`, which the queries in the documentation of SlimFaas (.NET) contain.
 pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str) -> String {
@@ -165,12 +180,15 @@ pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str)
 /// # Errors
 /// Fails if the query is malformed, too long, or uses an unsupported construct.
 pub fn parse(text: &str) -> Result<Query, QueryError> {
-    let mut parser = Parser { text, at: 0, steps: 0, metrics: BTreeSet::new(), range: Duration::ZERO };
+    let mut parser = Parser { text, at: 0, steps: 0, metrics: BTreeSet::new(), range: Duration::ZERO, regex_bytes: 0 };
+    if text.len() > QUERY_BYTES_MAX {
+        return Err(parser.error(format!("the query is too long: allowed are {QUERY_BYTES_MAX} bytes")));
+    }
     let root = parser.expression(0)?;
     if parser.peek().is_some() {
         return Err(parser.unexpected("an operator"));
     }
-    Ok(Query { root, metrics: parser.metrics, range: parser.range })
+    Ok(Query { root, metrics: parser.metrics, range: parser.range, work: 64 * text.len() + 8 * parser.regex_bytes })
 }
 
 struct Parser<'a> {
@@ -180,6 +198,7 @@ struct Parser<'a> {
     steps: usize,
     metrics: BTreeSet<String>,
     range: Duration,
+    regex_bytes: usize,
 }
 
 type Parsed<T> = Result<T, QueryError>;
@@ -498,7 +517,10 @@ impl<'a> Parser<'a> {
         let start = self.at;
         let text = self.string()?;
         let pattern = if is_regex {
-            Pattern::Regex(anchored(&text).map_err(|problem| self.error_at(start, problem))?)
+            let regex = anchored(&text, REGEX_BYTES_MAX.saturating_sub(self.regex_bytes))
+                .map_err(|problem| self.error_at(start, format!("invalid regular expression: {problem}")))?;
+            self.regex_bytes += regex.get_nfa().memory_usage();
+            Pattern::Regex(regex)
         } else {
             Pattern::Text(text)
         };
@@ -563,13 +585,24 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Matches whole values only, as in Prometheus.
-fn anchored(pattern: &str) -> Result<Regex, String> {
-    let compile = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
+/// Compiles a pattern that matches whole values only, as in Prometheus. It matches bytes: Unicode classes take
+/// kilobytes and milliseconds each before `bytes_max` applies.
+fn anchored(pattern: &str, bytes_max: usize) -> Result<PikeVM, String> {
+    // `u` would enable Unicode, and `x` could hide it. Prometheus has neither.
+    if pattern.split("(?").skip(1).any(|rest| rest.trim_start_matches(|c| "imsRU-".contains(c)).starts_with(['u', 'x']))
+    {
+        return Err("the flags u and x are not supported".to_owned());
+    }
+    let mut builder = PikeVM::builder();
+    builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+    builder.thompson(NFA::config().utf8(false).which_captures(WhichCaptures::Implicit).nfa_size_limit(Some(bytes_max)));
+    let compile = |pattern: &str| {
+        builder.build(pattern).map_err(|error| {
+            let text = error.source().map(ToString::to_string).unwrap_or_default();
+            let problem = text.lines().last().unwrap_or("the query's regular expressions are too large; shorten them");
+            problem.trim_start_matches("error: ").to_owned()
+        })
+    };
     // Alone first: `a)|(b` would be valid inside the group.
-    let regex = compile(pattern).and_then(|_| compile(&format!("^(?s:{pattern})$")));
-    regex.map_err(|error| {
-        let text = error.to_string();
-        format!("invalid regular expression: {}", text.lines().last().unwrap_or_default().trim_start_matches("error: "))
-    })
+    compile(pattern).and_then(|_| compile(&format!("^(?s:{pattern})$")))
 }

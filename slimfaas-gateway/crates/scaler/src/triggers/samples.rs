@@ -12,10 +12,14 @@ pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const SERIES_MAX: usize = 10_000;
 
 /// Approximate memory limit of one [`Samples`]: 5 minutes of 10,000 series that are scraped every 5 seconds.
-const STORED_BYTES_MAX: usize = 16 << 20;
+pub(crate) const STORED_BYTES_MAX: usize = 16 << 20;
 /// Memory accounted for a series, without its labels and samples.
 const SERIES_BYTES: usize = 256;
 const SAMPLE_BYTES: usize = size_of::<Sample>();
+
+/// Work of parsing a line, and of parsing and recording a byte of a series, in the units of `eval`.
+const LINE_WORK: usize = 16;
+const KEPT_BYTE_WORK: usize = 8;
 
 /// Ends each name and each value in the text of [`Labels`].
 const END: char = '\0';
@@ -59,6 +63,10 @@ impl Labels {
         self.iter().find(|(own, _)| *own == name).map_or("", |(_, value)| value)
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
     /// The labels whose names `is_kept` accepts.
     pub(crate) fn filter(&self, is_kept: impl Fn(&str) -> bool) -> Self {
         Self::from_sorted(self.iter().filter(|(name, _)| is_kept(name)))
@@ -94,6 +102,8 @@ pub enum ScrapeError {
     LineTooLong(usize),
     /// The wanted metrics have more than 10,000 series.
     TooManySeries,
+    /// The wanted series exceed the function's share of the memory.
+    Full,
     /// The line with this number, counted from 1, has the described syntax error.
     Malformed(usize, &'static str),
 }
@@ -104,6 +114,7 @@ impl fmt::Display for ScrapeError {
             Self::ResponseTooLarge => write!(f, "the response is larger than {RESPONSE_BYTES_MAX} bytes"),
             Self::LineTooLong(line) => write!(f, "line {line} is longer than {LINE_BYTES_MAX} bytes"),
             Self::TooManySeries => write!(f, "more than {SERIES_MAX} series have a name that a trigger uses"),
+            Self::Full => write!(f, "{SamplesFull}"),
             Self::Malformed(line, problem) => write!(f, "line {line}: {problem}"),
         }
     }
@@ -120,12 +131,25 @@ pub struct ScrapeParser<'a> {
     partial: Vec<u8>,
     lines: usize,
     readings: Vec<MetricValue>,
+    /// Memory of `readings`, and the limit for them and `partial`.
+    kept_bytes: usize,
+    kept_bytes_max: usize,
 }
 
 impl<'a> ScrapeParser<'a> {
     /// Creates a parser that keeps the metrics named in `wanted`.
     pub fn new(wanted: &'a BTreeSet<String>) -> Self {
-        Self { wanted, bytes: 0, partial: Vec::new(), lines: 0, readings: Vec::new() }
+        Self::with_limit(wanted, usize::MAX)
+    }
+
+    /// Creates a parser whose memory is limited to `kept_bytes_max`.
+    pub(crate) fn with_limit(wanted: &'a BTreeSet<String>, kept_bytes_max: usize) -> Self {
+        Self { wanted, bytes: 0, partial: Vec::new(), lines: 0, readings: Vec::new(), kept_bytes: 0, kept_bytes_max }
+    }
+
+    /// Returns the work so far, in the units of `eval`.
+    pub(crate) fn work(&self) -> usize {
+        self.bytes + self.lines * LINE_WORK + self.kept_bytes * KEPT_BYTE_WORK
     }
 
     /// Takes the next bytes of the response, decompressed.
@@ -166,6 +190,9 @@ impl<'a> ScrapeParser<'a> {
         if self.partial.len() + bytes.len() > LINE_BYTES_MAX {
             return Err(ScrapeError::LineTooLong(self.lines + 1));
         }
+        if self.kept_bytes + self.partial.len() + bytes.len() > self.kept_bytes_max {
+            return Err(ScrapeError::Full);
+        }
         self.partial.extend_from_slice(bytes);
         Ok(())
     }
@@ -180,6 +207,10 @@ impl<'a> ScrapeParser<'a> {
         let Some(name) = str::from_utf8(name).ok().filter(|name| self.wanted.contains(*name)) else { return Ok(()) };
         if self.readings.len() == SERIES_MAX {
             return Err(ScrapeError::TooManySeries);
+        }
+        self.kept_bytes += 2 * size_of::<MetricValue>() + line.len();
+        if self.kept_bytes > self.kept_bytes_max {
+            return Err(ScrapeError::Full);
         }
         let malformed = |problem| ScrapeError::Malformed(self.lines, problem);
         let rest = str::from_utf8(&line[name.len()..]).map_err(|_invalid| malformed("is not UTF-8"))?;
@@ -275,7 +306,7 @@ pub struct SamplesFull;
 
 impl fmt::Display for SamplesFull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the samples of the function's triggers exceed their memory: use fewer series or shorter ranges")
+        f.write_str("the memory budget is exceeded: use fewer series or shorter ranges, or raise the memory limit")
     }
 }
 
@@ -287,9 +318,23 @@ impl Samples {
         Self { window, series: BTreeMap::new(), bytes: 0, bytes_max: STORED_BYTES_MAX, expire_at: Duration::ZERO }
     }
 
-    /// Limits the memory to `bytes`, or to the default if that is less. Recorded samples stay until they expire.
+    /// Limits the memory to `bytes`, and drops all samples if they need more.
     pub(crate) fn set_limit(&mut self, bytes: usize) {
-        self.bytes_max = bytes.min(STORED_BYTES_MAX);
+        self.bytes_max = bytes;
+        if self.bytes > bytes {
+            self.series.clear();
+            self.bytes = 0;
+        }
+    }
+
+    /// Returns the memory limit in bytes.
+    pub(super) fn limit(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Returns the accounted memory in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Adds what was scraped at `at`. `instance` tells the series of one pod from those of another.
@@ -363,6 +408,7 @@ impl Samples {
             series.retain(|labels, samples| {
                 let expired = samples.partition_point(|sample| sample.at_millis <= start);
                 samples.drain(..expired);
+                samples.shrink_to(samples.len() + samples.len() / 4 + 4);
                 freed += expired * SAMPLE_BYTES;
                 if samples.is_empty() {
                     freed += series_bytes(metric, labels);

@@ -57,7 +57,9 @@ fn names_what_is_not_supported_and_where() {
     check_rejected("x{a='b}", "column 5: the text has no closing quote");
     check_rejected("x{a=~'(b'}", "column 6: invalid regular expression: unclosed group");
     check_rejected("x{a=~'b)|(c'}", "column 6: invalid regular expression");
-    check_rejected("x{a=~'((\\\\w{50}){50}){50}'}", "column 6: invalid regular expression: Compiled regex exceeds");
+    check_rejected("x{a=~'((\\\\w{50}){50}){50}'}", "column 6: invalid regular expression: the query's regular");
+    check_rejected(&"x{a=~'b{500}'} + ".repeat(9), "regular expressions are too large");
+    check_rejected("x{a=~'(?iu).'}", "the flags u and x");
     check_rejected("(x", "column 3: expected `)`, found the end of the query");
     check_rejected("x)", "column 2: expected an operator, found `)`");
 }
@@ -67,6 +69,7 @@ fn long_queries_do_not_exhaust_the_stack() {
     let parse_all = || {
         for part in ["(", "-", "+", "sum(", "1+", "1-(", "min(1,", "histogram_quantile("] {
             check_rejected(&part.repeat(1_000_000), "the query is too long");
+            check_rejected(&part.repeat(200), "values, operators, calls and labels");
             // As deep as it gets.
             for depth in 20..130 {
                 let closed = part.matches('(').count() * depth;
@@ -229,6 +232,24 @@ fn stored_samples_are_limited_and_expire() {
     assert_eq!(evaluate(&count, &samples, secs(full), secs(60)), Ok(stored));
     samples.record(secs(full + 100), None, readings(0)).unwrap();
     assert_eq!(evaluate(&count, &samples, secs(full + 100), secs(60)), Ok(SERIES_MAX as f64));
+}
+
+#[test]
+fn evaluation_is_limited_in_work_and_memory() {
+    let mut samples = Samples::new(secs(60));
+    samples.set_limit(200_000);
+    let line = format!("x{{a=\"é{}\"}} 1", "b".repeat(60_000));
+    samples.record(secs(1), None, scrape(line.as_bytes()).unwrap()).unwrap();
+    for (query, expected) in [
+        ("x + x + x + x + x", Ok(5.0)),
+        ("x + (x + (x + (x + x)))", Err(EvalError::OverBudget)),
+        ("x{a=~'é.*'}", Ok(1.0)),
+        ("x{a=~'.*b.{600}'}", Err(EvalError::OverBudget)),
+    ] {
+        assert_eq!(evaluate(&parse(query).unwrap(), &samples, secs(1), secs(5)), expected, "{query}");
+    }
+    samples.set_limit(50_000);
+    assert_eq!(samples.bytes(), 0, "a smaller share applies at once");
 }
 
 #[test]

@@ -1,23 +1,26 @@
-//! A gauge of whether the kernel identifies callers, evaluated at each scrape.
+//! Gauges of whether the kernel identifies callers and guards functions, evaluated at each scrape.
+
+use std::sync::Arc;
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
+use slimfaas_table::Table;
 
-use super::{Metrics, MetricsError, gauge, gauges, named};
+use super::{Metrics, MetricsError, gauge, gauges, labels_of, named};
 
 impl Metrics {
-    /// Registers the gauge of whether the kernel identifies callers; call it on platforms that support this.
+    /// Registers the gauges of in-kernel enforcement; call it if the cluster can have node agents.
     ///
     /// # Errors
-    /// Fails if it is already registered.
-    pub fn add_identity(&self, is_available: fn() -> bool) -> Result<(), MetricsError> {
-        self.add(IdentityCollector { name: named("slimfaas_identity")?, is_available })
+    /// Fails if they are already registered.
+    pub fn add_identity(&self, table: &Arc<Table>) -> Result<(), MetricsError> {
+        self.add(IdentityCollector { name: named("slimfaas_identity")?, table: Arc::clone(table) })
     }
 }
 
 struct IdentityCollector {
     name: Desc,
-    is_available: fn() -> bool,
+    table: Arc<Table>,
 }
 
 impl Collector for IdentityCollector {
@@ -28,6 +31,16 @@ impl Collector for IdentityCollector {
     fn collect(&self) -> Vec<MetricFamily> {
         let help =
             "1 if the kernel identifies callers; 0 if this node has no agent and they are identified by address.";
-        vec![gauges("slimfaas_caller_kernel", help, vec![gauge(&[], i64::from((self.is_available)()))])]
+        let is_kernel = self.table.agents.kernel_identifies_callers() == Some(true);
+        let view = self.table.view();
+        let unprotected = view.iter().filter(|function| function.live.protection.lock().is_unprotected());
+        vec![
+            gauges("slimfaas_caller_kernel", help, vec![gauge(&[], i64::from(is_kernel))]),
+            gauges(
+                "slimfaas_function_unprotected",
+                "1 while node agents are installed, but the guard of a function's pod is missing or unconfirmed.",
+                unprotected.map(|function| gauge(&labels_of(function), 1)).collect(),
+            ),
+        ]
     }
 }

@@ -28,12 +28,18 @@ impl Collector for TriggerCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let (mut valid, mut values, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut bytes, mut over_budget) = (Vec::new(), Vec::new());
         for function in self.table.view().iter() {
             let result = Arc::clone(&function.live.triggers.lock());
             for trigger in &result.triggers {
                 let labels = labels_of(function, trigger);
                 valid.push(gauge(&labels, trigger.value.is_some().into()));
                 values.extend(trigger.value.map(|value| real(&labels, value)));
+            }
+            if !result.triggers.is_empty() {
+                let labels = super::labels_of(function);
+                bytes.push(real(&labels, result.sample_bytes as f64));
+                over_budget.push(gauge(&labels, result.is_over_budget.into()));
             }
             replicas.extend(result.replicas.map(|replicas| gauge(&super::labels_of(function), replicas.into())));
         }
@@ -45,6 +51,13 @@ impl Collector for TriggerCollector {
                 "Replicas that the function's triggers ask for, within the limits of their policies.",
                 MetricType::GAUGE,
                 replicas,
+            ),
+            family("slimfaas_scaler_trigger_sample_bytes", "Memory of the stored samples.", MetricType::GAUGE, bytes),
+            family(
+                "slimfaas_scaler_trigger_over_budget",
+                "1: the function's triggers exceed their budget of memory or work.",
+                MetricType::GAUGE,
+                over_budget,
             ),
         ]
     }

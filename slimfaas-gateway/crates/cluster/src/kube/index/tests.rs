@@ -212,7 +212,7 @@ fn ports(container: Value) -> PodPorts {
 }
 
 #[test]
-fn port_protocol_and_guard_follow_the_service() {
+fn port_and_protocol_follow_the_service() {
     let mut index = index();
     let private = json!({"SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": "Private"});
     index.put_workload(workload(WorkloadKind::Deployment, "d", "fib", 0, private));
@@ -224,28 +224,36 @@ fn port_protocol_and_guard_follow_the_service() {
         });
         ServiceFacts::of(serde_json::from_value(object).expect("a Service"))
     };
-    let check = |index: &mut Index, port: u16, protocol: UpstreamProtocol, guarded: &[u16]| {
+    let check = |index: &Index, port: u16, protocol: UpstreamProtocol| {
         let report = index.report(&id("fib")).expect("a function");
         assert_eq!(report.pods[0].url, Some(BaseUrl::http(Address::Socket(([10, 0, 0, 1], port).into()))));
         assert_eq!(report.spec.protocol, protocol);
-        assert!(index.take_identities_changed());
-        let own = identities::Installation { workload: None, namespace: DEMO, peer_port: 1, agent: "agent" };
-        assert_eq!(index.identified(&own)[0].guarded.keys().copied().collect::<Vec<_>>(), guarded);
     };
     assert!(index.set_service(&uid("s"), service("other", "fib")).is_empty());
     assert!(index.set_service(&uid("s"), service(DEMO, "other")).is_empty());
-    check(&mut index, 5000, UpstreamProtocol::Http1, &[5000]);
+    check(&index, 5000, UpstreamProtocol::Http1);
     assert_eq!(index.set_service(&uid("s"), service(DEMO, "fib")), [id("fib")]);
-    check(&mut index, 3000, UpstreamProtocol::H2c, &[3000, 5000]);
+    check(&index, 3000, UpstreamProtocol::H2c);
     // A late result for the former port does not count.
     index.put_probe_result(&uid("a"), PASSED);
     assert_eq!(states(&index, "fib"), [PodState::Starting]);
     assert_eq!(index.set_service(&uid("s"), None), [id("fib")]);
-    check(&mut index, 5000, UpstreamProtocol::Http1, &[5000]);
-    let mut older = pod("b", ("ReplicaSet", "rs", "fib-0"), "10.0.0.2", true);
-    older.ports = ports(json!({"name": "main", "ports": [{"containerPort": 4000}]}));
-    index.put_pod(older);
-    check(&mut index, 5000, UpstreamProtocol::Http1, &[4000, 5000]);
+    check(&index, 5000, UpstreamProtocol::Http1);
+}
+
+#[test]
+fn one_untrusted_pod_makes_its_workload_digest_untrusted() {
+    let mut index = index();
+    let trusted = pod("a", ("StatefulSet", "s", "web"), "10.0.0.1", true);
+    index.put_pod(PodFacts { uid: uid("b"), trust: Trust::Untrusted, ..trusted.clone() });
+    index.put_pod(trusted);
+    let caller = |index: &Index, namespace| index.identified(workload_digest(namespace, "StatefulSet", "web"), None);
+    assert_eq!(caller(&index, "other"), None);
+    for (trust, removed) in [(Trust::Untrusted, "b"), (Trust::Trusted, "a")] {
+        assert_eq!(caller(&index, DEMO), Some(Caller::Pod { workload: id("web"), trust }));
+        index.remove_pod(&uid(removed));
+    }
+    assert_eq!(caller(&index, DEMO), None);
 }
 
 #[test]

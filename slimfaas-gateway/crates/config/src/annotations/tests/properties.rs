@@ -23,6 +23,8 @@ fn bad_values(key: &str) -> &'static [&'static str] {
     match &key[PREFIX.len()..] {
         "Function"
         | "Port"
+        | "OpenPorts"
+        | "AllowedCallers"
         | "SubscribeEvents"
         | "PathsStartWithVisibility"
         | "UpgradeProtocols"
@@ -30,6 +32,8 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "ExcludeDeploymentsFromVisibilityPrivate" => &[],
         // They override their older names even if invalid, with the same parser.
         "MinIdleReplicas" | "MinActiveReplicas" => &[],
+        // It fails closed instead of keeping its last value.
+        "CloseAfterRequestBody" => &[],
         "DependsOn" => &["[", "[1]"],
         _ => &["", "x", "-1", "1e3", "[]", "4294967296", "nul"],
     }
@@ -366,13 +370,14 @@ proptest! {
         let mut spoiled = without.clone();
         spoiled.insert(key.to_owned(), which.get(bad).to_string());
 
-        // Without a last value, it counts as absent, except for visibility and trust.
+        // Without a last value, it counts as absent, except for access control.
         let (read, problems) = parse(&spoiled);
         let (mut expected, problems_if_absent) = parse(&without);
         prop_assert_eq!(problems.len(), 1 + problems_if_absent.len());
         prop_assert_eq!(&problems[0].key, key);
         match key {
             "SlimFaas/DefaultVisibility" => expected.default_visibility = Visibility::Private,
+            "SlimFaas/DirectAccess" => expected.direct_access = DirectAccess::Guarded,
             "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" => expected.trust = Trust::Untrusted,
             _ => {}
         }
@@ -384,6 +389,7 @@ proptest! {
         let mut expected = spec.clone();
         expected.default_visibility = read.default_visibility;
         expected.trust = read.trust;
+        expected.direct_access = read.direct_access;
         prop_assert_eq!(&read, &expected);
     }
 }

@@ -33,7 +33,7 @@ fn memory(function: &Function) -> (TriggerMemory, ScaleSpec) {
     (TriggerMemory::new(&function.id, &scale, INTERVAL), scale)
 }
 
-fn read(metric: &str, value: f64) -> Result<Vec<MetricValue>, String> {
+fn read(metric: &str, value: f64) -> Result<Vec<MetricValue>, TriggerError> {
     Ok(vec![MetricValue { metric: metric.to_owned(), labels: Labels::default(), value }])
 }
 
@@ -42,18 +42,30 @@ fn sums_pods_and_holds_replicas_when_scrapes_fail() {
     let cart = function(r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#, 2);
     let (mut memory, scale) = memory(&cart);
     assert_eq!(memory.metrics(None), BTreeSet::from(["rps".to_owned()]));
-    let before = memory.evaluate(&cart, &scale, Tick(1_000));
+    let before = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
     assert_eq!(before.replicas, Some(2), "no value yet");
     assert_eq!(before.triggers[0].problem.as_deref(), Some(NOT_SCRAPED));
     memory.record(None, "cart-0", Tick(2_000), read("rps", 14.0));
     memory.record(None, "cart-1", Tick(2_000), read("rps", 18.0));
-    let result = memory.evaluate(&cart, &scale, Tick(2_001));
+    let result = memory.evaluate(&cart, &scale, Tick(2_001), &mut 100_000);
     assert_eq!((result.replicas, result.triggers[0].value), (Some(4), Some(32.0)));
     assert_eq!(result.triggers[0].name, "rps");
-    memory.record(None, "cart-0", Tick(20_000), Err("connection refused".to_owned()));
-    let result = memory.evaluate(&cart, &scale, Tick(20_000));
+    memory.record(None, "cart-0", Tick(20_000), Err(TriggerError::Unavailable("connection refused".to_owned())));
+    let result = memory.evaluate(&cart, &scale, Tick(20_000), &mut 100_000);
     assert_eq!(result.replicas, Some(2));
     assert_eq!(result.triggers[0].problem.as_deref(), Some("connection refused"));
+}
+
+#[test]
+fn holds_replicas_while_a_pod_exceeds_the_memory_budget() {
+    let cart = function(r#"{"Triggers":[{"Query":"sum(rps)","Threshold":10}]}"#, 2);
+    let (mut memory, scale) = memory(&cart);
+    memory.record(None, "cart-0", Tick(1_000), Err(SamplesFull.into()));
+    memory.record(None, "cart-1", Tick(1_000), read("rps", 1.0));
+    let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
+    assert_eq!((result.replicas, result.triggers[0].value, result.is_over_budget), (Some(2), None, true));
+    memory.record(None, "cart-0", Tick(2_000), read("rps", 1.0));
+    assert_eq!(memory.evaluate(&cart, &scale, Tick(2_000), &mut 100_000).triggers[0].value, Some(2.0));
 }
 
 #[test]
@@ -63,7 +75,7 @@ fn the_queue_counts_without_a_request() {
     let (mut memory, scale) = memory(&cart);
     assert!(memory.metrics(None).is_empty());
     cart.live.queue.ready.store(11, Ordering::Relaxed);
-    assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000)).replicas, Some(3));
+    assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000).replicas, Some(3));
 }
 
 #[test]
@@ -82,6 +94,6 @@ fn only_a_source_can_start_a_function() {
         let (mut memory, scale) = memory(&cart);
         assert!(memory.has_sources());
         memory.record(Some("jobs"), "", Tick(1_000), read("pending", 25.0));
-        assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000)).replicas, expected);
+        assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000).replicas, expected);
     }
 }

@@ -1,0 +1,115 @@
+apiVersion: apps/v1
+kind: DaemonSet
+# Agents find their DaemonSet and ServiceAccount by this name.
+metadata:
+  {{- include "slimfaas-agent.metadata" . | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: slimfaas-agent}
+  updateStrategy:
+    # Pinned eBPF programs stay active while an agent is replaced.
+    rollingUpdate: {maxUnavailable: 1}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: slimfaas-agent}
+    spec:
+      serviceAccountName: slimfaas-agent
+      automountServiceAccountToken: true
+      enableServiceLinks: false
+      priorityClassName: {{ .Values.priorityClassName | quote }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ . | quote }}
+        {{- end }}
+      {{- end }}
+      securityContext:
+        seccompProfile: {type: RuntimeDefault}
+      {{- if .Values.freezing.enabled }}
+      # Lets the agent see open connections to a pod, and pending signals of frozen processes.
+      hostPID: true
+      {{- end }}
+      # Runs on every Linux node: pods on a node without an agent are not guarded, and cannot pass guards.
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{operator: Exists}]
+      containers:
+        - name: agent
+          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          command: [slimfaas-agent, run]
+          ports:
+            - {name: status, containerPort: 3263}
+          env:
+            {{- if .Values.freezing.enabled }}
+            - {name: SLIMFAAS_WATCHDOG, value: /run/slimfaas}
+            - {name: SLIMFAAS_FREEZE_QUIET_SECONDS, value: {{ .Values.freezing.quietSeconds | toJson | quote }}}
+            - {name: SLIMFAAS_PAGE_OUT_SECONDS, value: {{ .Values.freezing.pageOutSeconds | toJson | quote }}}
+            {{- end }}
+            - name: SLIMFAAS_NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: SLIMFAAS_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # Callers that may scrape the metrics of guarded pods.
+            - {name: SLIMFAAS_MONITORING_CALLERS, value: {{ join "," .Values.monitoring.callers | quote }}}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          readinessProbe:
+            httpGet: {path: /ready, port: status}
+            periodSeconds: 2
+          livenessProbe:
+            httpGet: {path: /health, port: status}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          securityContext:
+            # Runs as root: other users would need ambient capabilities, which Kubernetes cannot grant.
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [BPF, PERFMON, NET_ADMIN]}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: cgroup, mountPath: /host/cgroup, readOnly: {{ not .Values.freezing.enabled }}, mountPropagation: HostToContainer}
+            {{- if .Values.freezing.enabled }}
+            - {name: watchdog, mountPath: /run/slimfaas}
+            {{- end }}
+            # Not below /sys/fs, where container runtimes' AppArmor profiles deny writes.
+            - {name: bpf, mountPath: /host/bpf, mountPropagation: HostToContainer}
+        {{- if .Values.freezing.enabled }}
+        # Thaws all pods if the agent fails.
+        - name: watchdog
+          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          command: [slimfaas-agent, watchdog]
+          env:
+            - {name: SLIMFAAS_WATCHDOG, value: /run/slimfaas}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          securityContext:
+            # The owner of the cgroups' files.
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 5m, memory: 8Mi}
+            limits: {memory: 32Mi}
+          volumeMounts:
+            - {name: cgroup, mountPath: /host/cgroup, mountPropagation: HostToContainer}
+            - {name: watchdog, mountPath: /run/slimfaas}
+        {{- end }}
+      volumes:
+        {{- if .Values.freezing.enabled }}
+        - name: watchdog
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        {{- end }}
+        - name: cgroup
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
+        # Without a bpffs there, enforcement ends with the agent.
+        - name: bpf
+          hostPath: {path: /sys/fs/bpf, type: Directory}

@@ -1,0 +1,35 @@
+# The defaults match deploy/kustomize/agent/base. README.md explains each value; values.schema.json rejects unknown ones.
+
+image:
+  repository: slimfaas-agent
+  # Empty: the chart's appVersion.
+  tag: ""
+  # Empty: the Kubernetes default.
+  pullPolicy: ""
+  # Names of Secrets.
+  pullSecrets: []
+
+# Freezes idle pods whose annotations ask for it (docs/freezing.md). The agent may then write to the node's cgroups, and
+# sees the node's processes.
+freezing:
+  enabled: false
+  # Idle seconds before a pod is frozen, and before its memory is paged out.
+  quietSeconds: 90
+  pageOutSeconds: 600
+
+monitoring:
+  # Callers that may scrape the metrics of guarded pods, each as `namespace` or `namespace/workload`.
+  callers: [monitoring]
+  # A PodMonitor for the agents' own metrics. Needs the Prometheus operator.
+  enabled: false
+  # Labels that your Prometheus selects.
+  labels: {}
+
+# Options of `slimfaas-agent run --help`, as entries of a container's `env`.
+extraEnv: []
+
+resources:
+  requests: {cpu: 10m, memory: 32Mi}
+  limits: {memory: 256Mi}
+
+priorityClassName: system-node-critical

@@ -1,0 +1,8 @@
+# The node agent, installed once for all gateways of a cluster (docs/kubernetes.md#node-agent).
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: slimfaas-system
+resources: [namespace.yaml, rbac.yaml, daemonset.yaml]
+configurations: [references.yaml]
+labels:
+  - pairs: {app.kubernetes.io/name: slimfaas-agent}

@@ -1,0 +1,54 @@
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: slimfaas-agent}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: slimfaas-agent}
+rules:
+  # Pods define identities and guards. Labelled ServiceAccounts identify gateways.
+  - apiGroups: [""]
+    resources: [pods, serviceaccounts]
+    verbs: [list, watch]
+  # Determines the namespaces in which a gateway has authority.
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
+  # Deleting the agents' namespace uninstalls them.
+  - apiGroups: [""]
+    resources: [namespaces]
+    resourceNames: [slimfaas-system]
+    verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: slimfaas-agent}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: slimfaas-agent}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas-agent}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: slimfaas-agent}
+rules:
+  # The first agent creates the keys. RBAC cannot restrict `create` by resource name.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [slimfaas-agent]
+    verbs: [get, list, watch, update]
+  # Distinguishes an uninstallation from a restart.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [slimfaas-agent]
+    verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: slimfaas-agent}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-agent}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas-agent}

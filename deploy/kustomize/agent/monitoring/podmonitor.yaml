@@ -1,0 +1,7 @@
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {name: slimfaas-agent, namespace: slimfaas-system}
+spec:
+  selector: {matchLabels: {app.kubernetes.io/name: slimfaas-agent}}
+  podMetricsEndpoints:
+    - {port: status, path: /metrics}

@@ -1,0 +1,63 @@
+//! The messages between node agents and gateways: an agent posts a report, and the gateway replies.
+//!
+//! Agents and gateways may run different versions, so both messages are JSON and unknown fields are ignored.
+
+use serde::{Deserialize, Serialize};
+
+use crate::freeze::PodReport;
+
+/// Path on a gateway's HTTP port that receives a [`NodeReport`].
+pub const REPORT_PATH: &str = "/agent/report";
+
+/// The state of one node, restricted to the namespaces that the receiving gateway has authority over.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeReport {
+    /// Name of the node.
+    pub node: String,
+    /// The agent is being uninstalled, so the node will stop tagging connections.
+    pub is_leaving: bool,
+    /// Pods whose annotations ask for a guard.
+    pub guards: Vec<GuardReport>,
+    /// Pods whose annotations allow freezing.
+    pub freezable: Vec<PodReport>,
+    /// Connections that guards have dropped since the previous report.
+    pub denials: Vec<Denial>,
+}
+
+/// The state of a pod's guard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuardReport {
+    /// Namespace of the pod.
+    pub namespace: String,
+    /// Name of the pod's function.
+    pub function: String,
+    /// Name of the pod.
+    pub pod: String,
+    /// Reason why the guard is not in force; `None` if it is.
+    pub problem: Option<String>,
+}
+
+/// Connection attempts of one caller that a function's guard has dropped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Denial {
+    /// Namespace of the function.
+    pub namespace: String,
+    /// Name of the function.
+    pub function: String,
+    /// The caller as `namespace/workload`, or its address if it is not identified.
+    pub caller: String,
+    /// The rule that denied the caller.
+    pub reason: String,
+    /// Number of dropped SYNs.
+    pub count: u64,
+}
+
+/// A gateway's reply to a [`NodeReport`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ReportReply {
+    /// For each entry of [`NodeReport::freezable`], whether the pod may be frozen; `None` if the gateway does not serve
+    /// it. Positions are used instead of names, so that a reply cannot refer to another tenant's pod.
+    pub may_freeze: Vec<Option<bool>>,
+}

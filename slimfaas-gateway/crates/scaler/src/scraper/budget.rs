@@ -1,0 +1,108 @@
+//! Divides memory, connections and CPU time among the functions that have triggers.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_runtime::clock::{self, Instant};
+use tokio::sync::Semaphore;
+
+use crate::triggers::eval::WORK_MAX;
+use crate::triggers::samples::STORED_BYTES_MAX;
+
+/// Maximum bytes of all samples, which applies where the process has no memory limit.
+const SAMPLE_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes of sample memory for which one more concurrent scrape is allowed.
+const BYTES_PER_REQUEST: usize = 64 << 10;
+
+/// Maximum concurrent scrapes of one function.
+const REQUESTS_PER_FUNCTION: usize = 8;
+
+/// Work that all functions together may do in a millisecond, which is a fraction of a CPU.
+const WORK_PER_MILLISECOND: usize = 64 << 10;
+
+/// Unused time that later work may catch up on.
+const BURST: Duration = Duration::from_millis(50);
+
+/// The resources of all triggers.
+pub(super) struct TriggerBudget {
+    /// Permits for concurrent scrapes.
+    pub(super) requests: Semaphore,
+    requests_max: usize,
+    sample_bytes: usize,
+    functions: AtomicUsize,
+    /// The instant up to which work has been granted.
+    busy_until: Mutex<Instant>,
+}
+
+/// The resources of one function for one round of scrapes and its evaluation.
+#[derive(Clone, Copy)]
+pub(super) struct TriggerShare {
+    /// Bytes of stored samples. Responses in flight may take as much again.
+    pub(super) sample_bytes: usize,
+    /// Number of concurrent scrapes.
+    pub(super) requests: usize,
+    /// Work of the evaluation, during which the triggers of other functions wait.
+    pub(super) work: usize,
+}
+
+impl TriggerBudget {
+    pub(super) fn new(sample_bytes: usize) -> Self {
+        let requests_max = (sample_bytes / BYTES_PER_REQUEST).clamp(16, 128);
+        Self {
+            requests: Semaphore::new(requests_max),
+            requests_max,
+            sample_bytes: sample_bytes.min(SAMPLE_BYTES_MAX),
+            functions: AtomicUsize::new(0),
+            busy_until: Mutex::new(clock::now()),
+        }
+    }
+
+    /// Sets the number of functions that share the budget equally.
+    pub(super) fn divide_among(&self, functions: usize) {
+        self.functions.store(functions, Ordering::Relaxed);
+    }
+
+    pub(super) fn share(&self) -> TriggerShare {
+        let functions = self.functions.load(Ordering::Relaxed).max(1);
+        TriggerShare {
+            sample_bytes: (self.sample_bytes / functions).min(STORED_BYTES_MAX),
+            requests: (self.requests_max / functions).clamp(1, REQUESTS_PER_FUNCTION),
+            work: (4 * WORK_MAX / functions).min(WORK_MAX),
+        }
+    }
+
+    /// Delays the caller for `work` that it has done. Callers are served round-robin, a millisecond at a time, so cheap
+    /// work does not queue behind expensive work.
+    pub(super) async fn throttle(&self, mut work: usize) {
+        while work > 0 {
+            let slice = work.min(WORK_PER_MILLISECOND);
+            work -= slice;
+            tokio::time::sleep_until(self.reserve(slice)).await;
+        }
+    }
+
+    fn reserve(&self, work: usize) -> Instant {
+        let mut busy_until = self.busy_until.lock();
+        let start = (*busy_until).max(clock::now() - BURST);
+        *busy_until = start + Duration::from_micros((1000 * work / WORK_PER_MILLISECOND) as u64);
+        *busy_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn expensive_work_is_throttled_without_delaying_cheap_work() {
+        let (budget, began) = (TriggerBudget::new(1 << 20), clock::now());
+        let delay = async |millis: usize| {
+            budget.throttle(millis * WORK_PER_MILLISECOND).await;
+            (clock::now() - began).as_millis()
+        };
+        let (first, second, cheap) = tokio::join!(delay(1000), delay(1000), delay(1));
+        assert!(first.max(second) >= 2000 && cheap < 10, "{first} {second} {cheap}");
+    }
+}

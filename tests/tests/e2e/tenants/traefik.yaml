@@ -1,0 +1,25 @@
+# The Service of Traefik, and the permissions with which it serves the Ingresses of its namespace.
+apiVersion: v1
+kind: Service
+metadata: {name: traefik}
+spec:
+  selector: {app: traefik}
+  ports: [{port: 5000}]
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: traefik}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: traefik}
+rules:
+  - apiGroups: ["", discovery.k8s.io, networking.k8s.io]
+    resources: [configmaps, endpointslices, ingresses, secrets, services]
+    verbs: [get, list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: traefik}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: traefik}
+subjects: [{kind: ServiceAccount, name: traefik}]

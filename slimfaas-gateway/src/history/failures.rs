@@ -15,7 +15,8 @@ use super::record::Seen;
 impl History {
     /// Updates the function's failure, and whether its calls are rejected.
     pub(super) fn diagnose(&self, function: &Function, cluster: &dyn Cluster) {
-        let cause = cluster.start_failure(&function.id).or_else(|| self.scaling_failure(function, cluster));
+        let causes = [self.scaling_failure(function, cluster), cluster.start_failure(&function.id)];
+        let cause = causes.into_iter().flatten().max_by_key(|cause| cause.severity);
         let now = clock::unix_millis();
         self.records.lock().change(&function.id, |record| {
             record.follow_failure(cause, now);
@@ -37,10 +38,11 @@ impl History {
         if blocker.kind == BlockerKind::Unknown {
             return Some(StartFailure::new(FailureSeverity::Broken, "DependencyNotFound", &blocker.to_string()));
         }
-        let Dependency::Workload(name) = &blocker.dependency else { return None };
+        let (Dependency::Workload(name) | Dependency::Process(name)) = &blocker.dependency;
         let dependency = FunctionId::new(&function.id.namespace, name);
         let cause = match blocker.kind {
             BlockerKind::Function => self.last_seen(&dependency)?.failure?.cause,
+            _ if matches!(blocker.dependency, Dependency::Process(_)) => cluster.process_failure(name)?,
             _ => cluster.start_failure(&dependency)?,
         };
         Some(StartFailure::new(cause.severity, "DependencyNotReady", &format!("{name}: {cause}")))

@@ -185,6 +185,8 @@ impl FunctionRecord {
         let (requested, ready) = (function.replicas_requested, function.replicas_ready());
         let same_start =
             before.as_ref().filter(|before| before.ready == ready && (before.requested > 0) == (requested > 0));
+        // A new image may be the repair.
+        let same_start = same_start.filter(|before| before.image == function.image);
         let failure = same_start.and_then(|before| before.failure.clone());
         let is_starting = function.pods.iter().any(|pod| !matches!(pod.state, PodState::Ready | PodState::Terminating));
         let mut seen = Seen {
@@ -374,7 +376,9 @@ impl FunctionRecord {
         if let Some(cause) = cause {
             let previous = previous.as_ref().filter(|previous| is_slow(&previous.cause) == is_slow(&cause));
             // Messages change with every attempt, and most starts are slow for a moment.
-            let is_new = !is_slow(&cause) && previous.is_none_or(|previous| previous.cause.reason != cause.reason);
+            let has_changed = previous.is_none_or(|previous| previous.cause.reason != cause.reason);
+            let is_new = has_changed && !is_slow(&cause);
+            self.reported.take_if(|concern| has_changed && *concern == Concern::StartFailure);
             let since = previous.map_or(now, |previous| previous.since);
             let broken_since = previous.and_then(|previous| previous.broken_since).or(cause.is_broken().then_some(now));
             let failure = seen.failure.insert(SeenFailure { cause, since, broken_since });
@@ -384,7 +388,6 @@ impl FunctionRecord {
         self.step(now, requested, ready, is_failing);
         if let Some(text) = entry {
             self.add(now, HistoryKind::Replica, text, None, 1);
-            self.reported.take_if(|concern| *concern == Concern::StartFailure);
         }
     }
 

@@ -17,14 +17,13 @@ fn misconfigured_functions_work_and_get_events() -> Result<()> {
     fixture
         .apply(&Workload { name: "odd", annotations: &[FUNCTION, min, zone, typo], ..Workload::default() }.yaml())?;
     fixture.apply(&Workload { name: "portless", port: None, ..Workload::default() }.yaml())?;
-    fixture.apply(&Workload { name: "wrong-port", port: Some(50004), ..Workload::default() }.yaml())?;
     fixture.apply(&Workload { name: "twin", ..Workload::default() }.yaml())?;
     fixture.wait_known("twin")?;
     // The older workload is the function, and creation timestamps have a resolution of one second.
     std::thread::sleep(Duration::from_millis(1100));
     fixture.apply(&Workload { kind: "StatefulSet", name: "twin", ..Workload::default() }.yaml())?;
 
-    for name in ["odd", "portless", "wrong-port", "twin"] {
+    for name in ["odd", "portless", "twin"] {
         fixture.wait_known(name)?;
         let answer = fixture.call(&format!("/function/{name}/hello/x"))?;
         assert_eq!(answer.status, 200, "{name}: {}", answer.head);
@@ -38,12 +37,6 @@ fn misconfigured_functions_work_and_get_events() -> Result<()> {
         "portless",
         reason,
         "neither a Service nor a container declares the application's port; used instead: 8080",
-    )?;
-    fixture.wait_event(
-        "Deployment",
-        "wrong-port",
-        reason,
-        "nothing listens on the declared port 50004; used instead: 8080",
     )?;
     fixture.wait_event("StatefulSet", "twin", reason, "the Deployment of this name is older")?;
     assert_eq!(fixture.status("twin")?["PodType"], "Deployment");

@@ -82,6 +82,7 @@ fn causes() -> Vec<Cause> {
     let ports = json!([{"containerPort": 8080}]);
     let mut init = container("setup");
     init["command"] = json!(["/usr/bin/slimfaas", "example-job", "--exit-code=3"]);
+    let gates = json!({"readinessGates": [{"conditionType": "example.com/gate"}]});
     let mut causes = vec![
         Cause::container("quota", "exceeded quota", storage.clone()),
         Cause::container("quota-set", "exceeded quota", storage).stateful(),
@@ -98,12 +99,17 @@ fn causes() -> Vec<Cause> {
         Cause::pod("init", "init container setup ended with exit code 3", json!({"initContainers": [init]})),
         Cause::pod("node", "node affinity/selector", json!({"nodeSelector": {"absent": "true"}})).waiting(),
         Cause::pod("gated", "SchedulingGated", json!({"schedulingGates": [{"name": "example.com/gate"}]})).waiting(),
+        Cause::pod("scheduler", "scheduler absent has not chosen", json!({"schedulerName": "absent"})).waiting(),
+        Cause::pod("hang", "wait is still running", json!({"initContainers": [container("wait")]})).waiting(),
+        Cause::pod("ready-gate", "ReadinessGatesNotReady", gates).waiting(),
         Cause::pod("claim", "persistentvolumeclaim", claim).waiting(),
         Cause::container("probe", "Readiness probe failed", json!({"readinessProbe": probe})).waiting(),
     ];
     if std::env::var_os(ALL_CAUSES).is_some() {
         let hook = json!({"postStart": {"exec": {"command": ["/absent"]}}});
         causes.extend([
+            Cause::pod("rejected", "PodOSNotSupported", json!({"os": {"name": "windows"}})).stateful(),
+            Cause::pod("lost", "node absent has not reported", json!({"nodeName": "absent"})).waiting(),
             Cause::container("command", "no such file or directory", json!({"command": ["/absent"]})),
             Cause::container("crash", "ended with exit code 3", json!({"command": init["command"]})),
             Cause::container("hook", "PostStartHook", json!({"lifecycle": hook, "readinessProbe": probe})),

@@ -92,7 +92,7 @@ fn objects(shape: &Value) -> Vec<Value> {
     let name = name(shape);
     let labels = json!({"app": name});
     let service = |name: &str, mut spec: Value| {
-        spec["selector"] = labels.clone();
+        spec["selector"] = shape.get("selector").unwrap_or(&labels).clone();
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
     };
     let ports = shape.get("ports").cloned().unwrap_or_else(|| json!([{"port": 80, "targetPort": 8080}]));

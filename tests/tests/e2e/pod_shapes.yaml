@@ -3,7 +3,7 @@
 # `pod` is the pod spec, without images. `ports` are those of the workload's Service, of which the test calls port 80;
 # by default it targets 8080. `services` are further Services of the same pods, and `doubt` is part of the expected
 # problem. A container that is loading answers 500, except at /health and /redirect. Where only time protects a pod,
-# that time is far longer than the loading.
+# that time is far longer than the loading. `selector` replaces the selector of the Services.
 
 # helm create
 name: scaffold
@@ -243,3 +243,31 @@ pod:
       args: ["--port=9000,9001"]
       ports: [{name: http, containerPort: 9000}, {name: admin, containerPort: 9001}]
 ports: [{name: http, port: 9000}, {name: admin, port: 80, targetPort: admin}]
+---
+name: proxy-on-admin-port
+pod:
+  containers:
+    - {name: app, ports: [{name: http, containerPort: 8080}]}
+    - {name: oauth2-proxy, args: [--port=4180], ports: [{name: proxy, containerPort: 4180}]}
+ports: [{name: http-admin, port: 80, targetPort: 4180}]
+doubt: the best port is not named like
+---
+# RabbitMQ
+name: broker-console
+pod:
+  containers:
+    - name: app
+      args: ["--port=5672,15672"]
+      ports: [{name: amqp, containerPort: 5672}, {name: management, containerPort: 15672}]
+ports: [{name: amqp, port: 5672}, {name: management, port: 80, targetPort: management}]
+doubt: the best port is not named like
+---
+name: per-pod-service
+kind: StatefulSet
+selector: {statefulset.kubernetes.io/pod-name: per-pod-service-0}
+pod:
+  containers:
+    - name: app
+      args: ["--port=8080,4180"]
+      ports: [{name: http, containerPort: 8080}, {name: proxy, containerPort: 4180}]
+ports: [{port: 80, targetPort: proxy}]

@@ -30,6 +30,11 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
+    /// Returns why a helper process is not ready, if it has exited.
+    fn process_failure(&self, _name: &str) -> Option<StartFailure> {
+        None
+    }
+
     /// Returns the field manager that has set a function to `replicas`, if it is known and is not a gateway.
     fn replicas_manager(&self, _function: &FunctionId, _replicas: u32) -> Option<Arc<str>> {
         None

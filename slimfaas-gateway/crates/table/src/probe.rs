@@ -64,6 +64,13 @@ const RESPONSE_BYTES_MAX: u64 = 32 << 10;
 /// HTTP/2 stream window in bytes. It keeps a large body from exceeding [`RESPONSE_BYTES_MAX`].
 const STREAM_WINDOW: u32 = 1024;
 
+/// The kubelet's request headers. Applications and proxies recognize probes by the `kube-probe/` prefix.
+const KUBELET_HEADERS: &[(&str, &str)] =
+    &[("user-agent", "kube-probe/1.0"), ("accept", "*/*"), ("connection", "close")];
+
+/// Request headers of probes outside Kubernetes.
+const OWN_HEADERS: &[(&str, &str)] = &[("user-agent", "slimfaas-probe")];
+
 /// The reason why a probe failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unhealthy {
@@ -176,12 +183,12 @@ async fn attempt(
     answer_timeout: Duration,
 ) -> Result<(), Unhealthy> {
     let stream = net::connect(address, connect_timeout).await.map_err(Unhealthy::Connect)?;
-    let (path, protocol, accepts_redirect) = match probe {
-        Probe::Http { path, protocol } => (path, *protocol, true),
-        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, false),
+    let (path, protocol, headers, accepts_redirect) = match probe {
+        Probe::Http { path, protocol } => (path, *protocol, OWN_HEADERS, true),
+        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS, false),
         Probe::Tcp => return Ok(()),
     };
-    let status = timeout(answer_timeout, get(stream, address, path, protocol)).await;
+    let status = timeout(answer_timeout, get(stream, address, path, protocol, headers)).await;
     match status.unwrap_or(Err(Unhealthy::Timeout))? {
         status if status.is_success() || (accepts_redirect && status.is_redirection()) => Ok(()),
         status => Err(Unhealthy::Status(status)),
@@ -194,13 +201,14 @@ async fn get(
     address: &Address,
     path: &str,
     protocol: UpstreamProtocol,
+    headers: &[(&str, &str)],
 ) -> Result<StatusCode, Unhealthy> {
     let request = match protocol {
         UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, address.to_string()),
         UpstreamProtocol::H2c => Request::get(format!("http://{address}{path}")),
     };
-    let request = request.header(header::USER_AGENT, "slimfaas-probe").body(Empty::<Bytes>::new());
-    let request = request.map_err(|_not_a_uri| Unhealthy::Path)?;
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = request.body(Empty::<Bytes>::new()).map_err(|_not_a_uri| Unhealthy::Path)?;
     let (reader, writer) = stream.into_split();
     let io = TokioIo::new(tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer));
     let response = match protocol {
@@ -292,6 +300,25 @@ mod tests {
         let (address, _server, count) = server(vec![Some("302 Found"), Some("200 OK")]).await;
         wait_ready(&address, &Probe::HttpSuccess("/health".into()), START).await.unwrap();
         assert_eq!(count.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test]
+    async fn kubernetes_probe_has_the_kubelets_user_agent() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Socket(listener.local_addr().unwrap());
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(char::from(stream.read_u8().await.unwrap()));
+            }
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            head
+        };
+        let probe = Probe::HttpSuccess("/health".into());
+        let (head, result) = tokio::join!(serve, check(&address, &probe, DEADLINE));
+        result.unwrap();
+        assert!(head.contains("user-agent: kube-probe/"), "{head}");
     }
 
     #[tokio::test]

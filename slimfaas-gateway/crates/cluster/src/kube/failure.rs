@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod};
+use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodSpec, PodStatus};
 use slimfaas_model::failure::FailureSeverity::{Broken, Delayed, Slow};
 use slimfaas_model::failure::StartFailure;
 
@@ -25,6 +25,10 @@ pub(super) fn pod_failure(pod: &Pod) -> Option<StartFailure> {
     let mut conditions = status.conditions.iter().flatten();
     if let Some(denied) = conditions.find(|found| found.type_ == "PodScheduled" && found.status == "False") {
         return Some(StartFailure::new(Delayed, text(&denied.reason), text(&denied.message)));
+    }
+    let mut conditions = status.conditions.iter().flatten();
+    if let Some(gated) = conditions.find(|found| text(&found.reason) == "ReadinessGatesNotReady") {
+        return Some(StartFailure::new(Slow, text(&gated.reason), text(&gated.message)));
     }
     let must_keep_running = spec.restart_policy.as_deref().is_none_or(|policy| policy == "Always");
     let init = status.init_container_statuses.iter().flatten();
@@ -59,6 +63,58 @@ fn container_failure(kind: &str, container: &ContainerStatus, must_keep_running:
     let back_off = if severity == Broken { " (CrashLoopBackOff)" } else { "" };
     let message = format!("{kind} {name} ended with exit code {}{back_off}{details}", exit.exit_code);
     Some(StartFailure::new(severity, exit.reason.as_deref().unwrap_or("Error"), &message))
+}
+
+/// The step that a pod has to complete next. It explains a start for which Kubernetes reports no error.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum PendingStep {
+    /// The named scheduler has to choose a node.
+    Scheduling(String),
+    /// The kubelet of the named node has to accept the pod.
+    Admission(String),
+    /// The named container has to be created.
+    Creation(String),
+    /// The named init container has to end or, if it is a sidecar, to pass its probes.
+    Initialization(String),
+    /// The named container has to pass its probes.
+    Probes(String),
+    /// All containers are ready; only the node can keep the pod from being ready.
+    Node,
+}
+
+impl PendingStep {
+    pub(super) fn of(spec: &PodSpec, status: &PodStatus) -> Self {
+        let Some(node) = &spec.node_name else { return Self::Scheduling(text(&spec.scheduler_name).to_owned()) };
+        let Some(main) = &status.container_statuses else { return Self::Admission(node.clone()) };
+        let init = status.init_container_statuses.as_deref().unwrap_or_default();
+        let runs = |found: &ContainerStatus| found.state.as_ref().is_some_and(|state| state.running.is_some());
+        if let Some(running) = init.iter().rfind(|found| !found.ready && runs(found)) {
+            return Self::Initialization(running.name.clone());
+        }
+        match init.iter().chain(main).find(|found| !found.ready) {
+            Some(found) if runs(found) => Self::Probes(found.name.clone()),
+            Some(found) => Self::Creation(found.name.clone()),
+            None => Self::Node,
+        }
+    }
+
+    pub(super) fn is_admitted(&self) -> bool {
+        !matches!(self, Self::Scheduling(_) | Self::Admission(_))
+    }
+
+    pub(super) fn explain(&self) -> StartFailure {
+        let (reason, message) = match self {
+            Self::Scheduling(name) => ("NotScheduled", format!("scheduler {name} has not chosen a node")),
+            Self::Admission(name) => ("NotAdmitted", format!("node {name} has not reported the pod")),
+            Self::Creation(name) => {
+                ("ContainerCreating", format!("container {name} waits for its image, volumes or postStart hook"))
+            }
+            Self::Initialization(name) => ("PodInitializing", format!("init container {name} is still running")),
+            Self::Probes(name) => ("ContainersNotReady", format!("container {name} has not passed its probes")),
+            Self::Node => ("PodNotReady", "all containers were last reported ready; check the pod's node".to_owned()),
+        };
+        StartFailure::new(Slow, reason, &message)
+    }
 }
 
 /// Returns when the kubelet evicted or rejected a pod, in Unix seconds; `None` if it has not.
@@ -179,6 +235,28 @@ mod tests {
         }
         check("initContainerStatuses", exit(0), 1, None);
         check("containerStatuses", exit(0), 1, Some(Broken));
+    }
+
+    #[test]
+    fn explains_pods_without_errors() {
+        let one = |state: &str, ready: bool| json!([{"name": "c", "ready": ready, "state": {state: {}}}]);
+        let (waiting, running) = (one("waiting", false), one("running", false));
+        let gate = json!({"type": "Ready", "status": "False", "reason": "ReadinessGatesNotReady"});
+        for (node, status, expected) in [
+            (None, json!({}), "NotScheduled"),
+            (Some("n"), json!({}), "NotAdmitted"),
+            (Some("n"), json!({"containerStatuses": waiting}), "ContainerCreating"),
+            (Some("n"), json!({"containerStatuses": waiting, "initContainerStatuses": running}), "PodInitializing"),
+            (Some("n"), json!({"containerStatuses": running}), "ContainersNotReady"),
+            (Some("n"), json!({"containerStatuses": one("running", true)}), "PodNotReady"),
+            (Some("n"), json!({"conditions": [gate]}), "ReadinessGatesNotReady"),
+        ] {
+            let pod = json!({"spec": {"containers": [], "nodeName": node}, "status": status});
+            let pod: Pod = serde_json::from_value(pod).expect("a pod");
+            let step = PendingStep::of(pod.spec.as_ref().expect("a spec"), pod.status.as_ref().expect("a status"));
+            let failure = pod_failure(&pod).unwrap_or_else(|| step.explain());
+            assert_eq!((failure.severity, &*failure.reason), (Slow, expected));
+        }
     }
 
     #[test]

@@ -43,6 +43,8 @@ pub(super) struct Index {
     autoscalers: Autoscalers,
     services: BTreeMap<Uid, Arc<ServiceFacts>>,
     pub(super) events: StartEvents,
+    /// The latest eviction by workload.
+    evictions: BTreeMap<Uid, failures::Eviction>,
 }
 
 struct Tracked {
@@ -94,6 +96,7 @@ impl Index {
             autoscalers: Autoscalers::default(),
             services: BTreeMap::new(),
             events: StartEvents::default(),
+            evictions: BTreeMap::new(),
         }
     }
 
@@ -180,11 +183,13 @@ impl Index {
     pub(super) fn remove_workload(&mut self, uid: &Uid) -> Affected {
         let Some(Tracked { workload, .. }) = self.workloads.remove(uid) else { return Affected::default() };
         remove_from(&mut self.by_id, &workload.id, uid);
+        self.evictions.remove(uid);
         Affected { function: Some(workload.id), dependency: true }
     }
 
     pub(super) fn put_pod(&mut self, facts: PodFacts) -> Affected {
         let uid = Uid::clone(&facts.uid);
+        self.note_eviction(&facts);
         let former = self.take_pod(&uid);
         let unchanged = former.as_ref().is_some_and(|former| former.facts == facts);
         let parsed = self.owner(&facts).and_then(|tracked| tracked.parsed.as_ref());
@@ -281,15 +286,13 @@ impl Index {
     pub(super) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
         let Tracked { workload, parsed } = self.chosen(id)?;
         let Parsed { spec, problems, .. } = parsed.as_ref()?;
-        let mut problems = problems.clone();
-        problems.extend(self.pods_of(workload).find_map(wrong_port));
         let mut pods: Vec<Pod> = self.pods_of(workload).map(|pod| self.shown(id, pod)).collect();
         pods.sort_by(|one, other| one.name.cmp(&other.name));
         Some(FunctionReport {
             id: id.clone(),
             kind: workload.kind,
             spec: Arc::clone(spec),
-            problems: problems.into(),
+            problems: problems.clone().into(),
             image: workload.function.as_ref().and_then(|function| function.image.clone()),
             replicas_requested: workload.replicas_requested,
             autoscaler: self.autoscalers.of(&workload.as_owner()).cloned(),
@@ -299,7 +302,7 @@ impl Index {
 
     fn shown(&self, id: &FunctionId, pod: &TrackedPod) -> Pod {
         let facts = &pod.facts;
-        let (port, declared) = (pod.probe.map_or(pod.port.number, |probe| probe.port), facts.ports.declared());
+        let (port, declared) = (pod.port.number, facts.ports.declared());
         let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, port, &declared).ok());
         let (url, direct_url) = target.map_or((None, None), |urls| (Some(urls.calls), urls.direct));
         let state = match pod.state() {
@@ -343,8 +346,6 @@ impl Index {
                 instance: pod.facts.instance,
                 ip,
                 port: pod.port.number,
-                // A management port may open long before the application's.
-                fallback: pod.port.fallback.filter(|_| pod.facts.ready),
                 checks: pod.facts.serving.checks.clone(),
             })
         };
@@ -489,15 +490,7 @@ fn own_address(facts: &PodFacts) -> Option<IpAddr> {
 
 /// Returns whether a probe result is about the pod's present containers and port.
 fn is_current(probe: ProbeResult, facts: &PodFacts, port: &PortChoice) -> bool {
-    probe.instance == facts.instance && port.numbers().any(|number| number == probe.port)
-}
-
-fn wrong_port(pod: &TrackedPod) -> Option<Problem> {
-    let declared = pod.port.number;
-    let probe = pod.probe.filter(|probe| probe.port != declared)?;
-    let message =
-        format!("nothing listens on the declared port {declared}; used instead: {}, the port of its probe", probe.port);
-    Some(Problem::new(annotations::PORT, message))
+    probe.instance == facts.instance && probe.port == port.number
 }
 
 fn remove_from<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {

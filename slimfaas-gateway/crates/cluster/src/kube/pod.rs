@@ -11,7 +11,7 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::visibility::Trust;
 
 use super::Uid;
-use super::failure::{evicted_at, pod_failure};
+use super::failure::{PendingStep, evicted_at, pod_failure};
 use super::port::PodPorts;
 use super::serving::{self, Serving};
 
@@ -32,6 +32,7 @@ pub(super) struct PodFacts {
     /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
     pub(super) instance: i32,
     pub(super) stage: Stage,
+    pub(super) step: PendingStep,
     /// The reason why the pod is pending or failing, as far as its status shows.
     pub(super) failure: Option<StartFailure>,
     /// Time at which the kubelet evicted or rejected the pod, in Unix seconds.
@@ -100,6 +101,7 @@ impl PodFacts {
             ports: PodPorts::of(spec, object.annotations()),
             instance: container_statuses(&status).map(|container| container.restart_count).fold(0, i32::wrapping_add),
             stage: stage(object, &status, own),
+            step: PendingStep::of(spec, &status),
             failure: pod_failure(object),
             evicted_at: evicted_at(object),
             ready: condition(&status, "Ready").is_some_and(is_true),

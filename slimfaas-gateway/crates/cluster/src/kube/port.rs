@@ -21,9 +21,13 @@ const USUAL_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 /// The purpose of a port, as far as its names show it. Later variants are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
-    /// Metrics, management, or traffic between replicas.
+    /// Metrics, diagnostics, or traffic between replicas. Only such a target of a Service yields to the pod's ports.
     Auxiliary,
     OtherProtocol,
+    /// Administration, which may be the application itself.
+    Management,
+    /// HTTP that needs TLS or HTTP/2.
+    OtherHttp,
     Unknown,
     Http,
     /// HTTP/2, in a function whose annotation asks for it.
@@ -34,13 +38,13 @@ impl Purpose {
     /// Classifies the words of a name. The least suitable word decides, as in `http-metrics`.
     fn of<'a>(words: impl Iterator<Item = &'a str>, wants_h2c: bool) -> Option<Self> {
         let of_word = |word: &str| match word {
-            "metrics" | "metric" | "prometheus" | "prom" | "exporter" | "monitoring" | "telemetry" | "stats"
-            | "admin" | "management" | "mgmt" | "actuator" | "health" | "healthz" | "probe" | "probes" | "status"
-            | "debug" | "pprof" | "jmx" | "gossip" | "memberlist" | "jgroups" | "linkerd" | "dapr" => {
-                Some(Self::Auxiliary)
-            }
+            "metrics" | "metric" | "prometheus" | "prom" | "exporter" | "actuator" | "healthz" | "debug" | "pprof"
+            | "jmx" | "gossip" | "memberlist" | "jgroups" | "linkerd" | "dapr" => Some(Self::Auxiliary),
+            "admin" | "management" | "mgmt" | "monitoring" | "telemetry" | "stats" | "status" | "health" | "probe"
+            | "probes" => Some(Self::Management),
             "grpc" | "h2c" | "http2" if wants_h2c => Some(Self::Http2),
-            "grpc" | "https" | "tls" | "ssl" | "wss" | "ssh" => Some(Self::OtherProtocol),
+            "grpc" | "ssh" | "smtp" | "amqp" | "mqtt" | "redis" | "mysql" | "postgresql" => Some(Self::OtherProtocol),
+            "https" | "tls" | "ssl" | "wss" => Some(Self::OtherHttp),
             "http" | "web" | "api" | "rest" | "h2c" | "http2" => Some(Self::Http),
             _ => None,
         };
@@ -52,7 +56,7 @@ impl Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PortSource {
     Pod { in_main_container: bool, is_declared: bool },
-    Service { is_usable: bool, is_namesake: bool, has_cluster_ip: bool, is_port_80: bool },
+    Service { is_usable: bool, is_namesake: bool, has_cluster_ip: bool, is_plain: bool, is_port_80: bool },
 }
 
 /// A port that may receive calls.
@@ -75,6 +79,10 @@ impl PortCandidate {
         (self.purpose != Purpose::Auxiliary, self.source, self.purpose, !self.is_only_scraped)
     }
 
+    fn is_target(&self) -> bool {
+        matches!(self.source, PortSource::Service { .. })
+    }
+
     fn is_declared(&self) -> bool {
         matches!(self.source, PortSource::Pod { is_declared: true, .. })
     }
@@ -93,19 +101,10 @@ pub(super) struct PodPorts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PortChoice {
     pub(super) number: u16,
-    /// The undeclared port of a probe, used if a ready pod does not listen on `number`.
-    pub(super) fallback: Option<u16>,
     /// A Service declares the port as cleartext HTTP/2.
     pub(super) is_h2c: bool,
     /// The reason why the choice may be wrong.
     pub(super) doubt: Option<Problem>,
-}
-
-impl PortChoice {
-    /// Returns the ports that may receive calls.
-    pub(super) fn numbers(&self) -> impl Iterator<Item = u16> {
-        [self.number].into_iter().chain(self.fallback)
-    }
 }
 
 impl PodPorts {
@@ -153,10 +152,10 @@ impl PodPorts {
         }
         let annotated = self.annotated.as_deref().map(|text| self.resolve(text));
         let fixed = fixed.filter(|fixed| candidates.is_empty() || candidates.iter().any(|port| port.number == *fixed));
-        let (number, fallback, doubt) = match (annotated.flatten().or(fixed), best(&candidates)) {
-            (Some(number), _) => (number, None, None),
-            (_, Some(port)) => (port.number, self.fallback(port), doubt(port, &candidates)),
-            (_, None) => (PORT_ASSUMED, None, Some(NO_PORT.to_owned())),
+        let (number, doubt) = match (annotated.flatten().or(fixed), best(&candidates)) {
+            (Some(number), _) => (number, None),
+            (_, Some(port)) => (port.number, doubt(port, &candidates)),
+            (_, None) => (PORT_ASSUMED, Some(NO_PORT.to_owned())),
         };
         let doubt = match annotated {
             Some(None) => Some("the value is neither a port number nor the name of a TCP port of the pod".to_owned()),
@@ -165,7 +164,6 @@ impl PodPorts {
         let advice = "set this annotation to the name or number of the application's port";
         PortChoice {
             number,
-            fallback,
             is_h2c: candidates.iter().any(|port| port.number == number && port.is_h2c),
             doubt: doubt.map(|doubt| Problem::new(PORT, format!("{doubt}; used instead: {number}; {advice}"))),
         }
@@ -186,13 +184,24 @@ impl PodPorts {
         };
         let in_pod = self.candidates.iter().find(|candidate| candidate.number == number);
         let protocol = port.app_protocol.as_deref();
-        // `shop-metrics` is an auxiliary Service of `shop`, but `admin-ui` is not one of `admin`.
-        let added_words = service.name.split('-').filter(|word| function.split('-').all(|own| own != *word));
-        let purpose = Purpose::of(added_words, false)
-            .filter(|purpose| *purpose == Purpose::Auxiliary)
-            .or_else(|| Purpose::of(words(port.name.as_deref()).chain(words(protocol)), self.wants_h2c))
+        let is_h2c = matches!(protocol, Some("kubernetes.io/h2c" | "h2c" | "grpc"));
+        let is_probed = in_pod.is_some_and(|candidate| candidate.is_probed);
+        let named = Purpose::of(words(port.name.as_deref()).chain(words(protocol)), self.wants_h2c)
             .or(in_pod.map(|candidate| candidate.purpose))
             .unwrap_or(Purpose::Unknown);
+        // `shop-metrics` serves the metrics of `shop`, but `my-metrics` may be the main Service of `metrics`.
+        let suffix = service.name.rsplit('-').next().filter(|word| function.split('-').all(|own| own != *word));
+        let is_secondary = Purpose::of(suffix.into_iter(), false).is_some_and(|purpose| purpose <= Purpose::Management);
+        let purpose = match named {
+            _ if suffix == Some("metrics") => Purpose::Auxiliary,
+            _ if is_secondary => named.min(Purpose::Management),
+            Purpose::OtherProtocol if is_h2c => Purpose::OtherHttp,
+            // Loki, Mimir and Tempo serve their API on this port.
+            _ if is_probed && service.ports.len() > 1 && port.name.as_deref() == Some("http-metrics") => {
+                Purpose::Management
+            }
+            _ => named,
+        };
         Some(PortCandidate {
             number,
             name: None,
@@ -200,21 +209,14 @@ impl PodPorts {
                 is_usable: purpose > Purpose::OtherProtocol,
                 is_namesake: service.name == function,
                 has_cluster_ip: !service.is_headless,
+                is_plain: purpose >= Purpose::Unknown,
                 is_port_80: port.port == 80,
             },
             purpose,
-            is_probed: in_pod.is_some_and(|candidate| candidate.is_probed),
+            is_probed,
             is_only_scraped: in_pod.is_some_and(|candidate| candidate.is_only_scraped),
-            is_h2c: matches!(protocol, Some("kubernetes.io/h2c" | "h2c" | "grpc")),
+            is_h2c,
         })
-    }
-
-    /// Returns the fallback for a port that nothing but its declaration supports. Kubernetes does not check
-    /// declarations, so working manifests have wrong ones.
-    fn fallback(&self, chosen: &PortCandidate) -> Option<u16> {
-        let undeclared = PortSource::Pod { in_main_container: true, is_declared: false };
-        let probed = self.candidates.iter().find(|port| port.source == undeclared)?;
-        (chosen.is_declared() && !chosen.is_probed).then_some(probed.number)
     }
 }
 
@@ -231,26 +233,46 @@ fn best(candidates: &[PortCandidate]) -> Option<&PortCandidate> {
     tied.find(|port| port.is_probed && USUAL_PORTS.contains(&port.number)).or(Some(first))
 }
 
+/// Returns whether only a guess ranks `port` below `chosen`.
+fn is_rival(port: &PortCandidate, chosen: &PortCandidate, candidates: &[PortCandidate]) -> bool {
+    match (chosen.is_target(), port.is_target()) {
+        _ if port.rank() == chosen.rank() => true,
+        (true, false) => false,
+        // An unknown name may be that of another protocol.
+        (true, true) => {
+            port.purpose == Purpose::Management
+                && chosen.purpose == Purpose::Unknown
+                && !USUAL_PORTS.contains(&chosen.number)
+        }
+        // A Service is passed over silently only if the pod agrees on the purpose of its target.
+        (false, true) => !candidates.iter().any(|own| {
+            own.number == port.number && own.is_declared() && (own.purpose == Purpose::Auxiliary || own.is_only_scraped)
+        }),
+        // Without a Service, nothing shows whether the other port is a proxy that calls must pass.
+        (false, false) => port.is_declared() && port.purpose > Purpose::Management && !port.is_only_scraped,
+    }
+}
+
 /// Explains why `chosen` may be the wrong one of `candidates`.
 fn doubt(chosen: &PortCandidate, candidates: &[PortCandidate]) -> Option<String> {
     let others = || candidates.iter().filter(|port| port.number != chosen.number);
-    if let Some(rival) = others().find(|port| port.rank() == chosen.rank()) {
+    if let Some(rival) = others().find(|port| is_rival(port, chosen, candidates)) {
         return Some(format!("port {} may also be the application's", rival.number));
     }
     let is_confirmed =
         chosen.is_probed || candidates.iter().any(|port| port.number == chosen.number && port.is_declared());
     match chosen.source {
         _ if chosen.purpose == Purpose::Auxiliary => {
-            Some("all ports are named like metrics or management ports".into())
+            Some("all ports are named like metrics or diagnostic ports".into())
         }
-        _ if chosen.purpose == Purpose::OtherProtocol && !chosen.is_h2c && others().next().is_some() => {
-            Some("the best port is not named like an HTTP port".to_owned())
+        _ if chosen.purpose < Purpose::Unknown && !chosen.is_h2c && others().next().is_some() => {
+            Some("the best port is not named like an application's HTTP port".to_owned())
         }
         PortSource::Pod { in_main_container: true, is_declared: true } => None,
         PortSource::Pod { .. } => Some(NO_PORT.to_owned()),
         PortSource::Service { .. } if is_confirmed => None,
         PortSource::Service { .. } => others()
-            .find(|port| port.is_declared() && port.purpose > Purpose::OtherProtocol)
+            .find(|port| port.is_declared() && port.purpose >= Purpose::Unknown)
             .map(|declared| format!("the pod declares port {}, but its Service targets another", declared.number)),
     }
 }
@@ -306,7 +328,7 @@ mod tests {
         };
         check(of(&[("mysql", 3306)], None), Ok(3306));
         check(of(&[("http-metrics", 9090), ("", 7000)], Some(9090)), Ok(7000));
-        check(of(&[("https", 8443), ("", 7000), ("web", 7001)], None), Ok(7001));
+        check(of(&[("https", 8443), ("", 7000), ("web", 7001)], None), Err(7001));
         check(of(&[("", 9102), ("", 7000)], None), Ok(7000));
         check(of(&[("", 9102)], None), Ok(9102));
         check(of(&[("", 7000), ("", 7001)], Some(7001)), Err(7000));
@@ -316,15 +338,15 @@ mod tests {
         check(of(&[("grpc", 9095), ("http-metrics", 3100)], None), Err(9095));
         check(of(&[], None), Err(8080));
         check(PodPorts::default().choose("shop", &[], Some(5000)), Ok(5000));
-        assert_eq!(of(&[("", 50004)], Some(5000)).numbers().collect::<Vec<_>>(), [50004, 5000]);
+        check(of(&[("", 8080)], Some(8081)), Ok(8080));
     }
 
     #[test]
     fn prefers_the_main_container() {
         let app = container("app", &[("", 7000)], None);
         let [exporter, cache] = ["sql-exporter", "cache"].map(|name| container(name, &[("http", 9000)], None));
-        check(choose(&[&exporter, &app], json!({}), &[]), Ok(7000));
-        check(choose(&[&cache, &app], json!({"kubectl.kubernetes.io/default-container": "app"}), &[]), Ok(7000));
+        check(choose(&[&exporter, &app], json!({}), &[]), Err(7000));
+        check(choose(&[&cache, &app], json!({"kubectl.kubernetes.io/default-container": "app"}), &[]), Err(7000));
         check(choose(&[&exporter, &container("app", &[], None)], json!({}), &[]), Err(9000));
     }
 
@@ -336,10 +358,38 @@ mod tests {
         check(of(&[("any", to("proxy"))]), Ok(4180));
         check(of(&[("canary", to("http")), ("shop", to("proxy"))]), Ok(4180));
         check(of(&[("shop-hl", to("http")), ("front", to("proxy"))]), Ok(4180));
-        check(of(&[("shop-metrics", to("proxy")), ("shop", to("metrics")), ("old", to("gone"))]), Ok(8080));
+        check(of(&[("shop-metrics", to("proxy")), ("shop", to("metrics")), ("old", to("gone"))]), Err(8080));
+        check(of(&[]), Err(8080));
+        check(of(&[("admin-portal", to("proxy"))]), Ok(4180));
+        check(of(&[("shop-admin", to("proxy"))]), Err(4180));
+        check(of(&[("shop-admin", to("http")), ("front", json!([{"name": "http", "port": 4180}]))]), Ok(4180));
+        check(of(&[("shop-hl", to("http")), ("shop", json!([{"name": "http-admin", "port": 4180}]))]), Err(4180));
         check(of(&[("shop", json!([{"port": 80, "protocol": "UDP"}, {"port": 4180}]))]), Ok(4180));
         check(of(&[("shop", json!([{"port": 3000}]))]), Err(3000));
         check(of(&[("shop", json!([{"name": "https", "port": 4180}]))]), Err(4180));
+    }
+
+    #[test]
+    fn ranks_the_targets_of_a_service() {
+        let of = |ports: &[(&str, u16)], probed| {
+            let targets: Value = ports.iter().map(|(name, port)| json!({"name": name, "port": port})).collect();
+            choose(&[&container("app", ports, probed)], json!({}), &[("shop", targets)])
+        };
+        check(of(&[("amqp", 5672), ("management", 15672)], None), Err(15672));
+        check(of(&[("stomp", 61613), ("management", 15672)], None), Err(61613));
+        check(of(&[("management", 9000), ("https", 8443)], None), Err(8443));
+        check(of(&[("management", 9000), ("app", 8080)], Some(9000)), Ok(8080));
+        check(of(&[("tcp-smtp", 1025), ("ui", 8025)], None), Ok(8025));
+        check(of(&[("grpc", 9095), ("http-metrics", 3100)], Some(3100)), Err(3100));
+        check(of(&[("metrics", 9090), ("grpc", 9095)], Some(9090)), Err(9095));
+    }
+
+    #[test]
+    fn reports_a_skipped_metrics_service_unless_the_pod_agrees() {
+        let app = container("app", &[("http", 8080), ("metrics", 9090)], None);
+        let of = |port: u16| choose(&[&app], json!({}), &[("shop-metrics", json!([{"port": port}]))]);
+        check(of(9090), Ok(8080));
+        check(of(4180), Err(8080));
     }
 
     #[test]

@@ -18,8 +18,6 @@ pub(super) struct ProbeTarget {
     pub(super) instance: i32,
     pub(super) ip: IpAddr,
     pub(super) port: u16,
-    /// The port to use if only it is open.
-    pub(super) fallback: Option<u16>,
     /// The probes that must succeed, in order; `None` if the kubelet decides.
     pub(super) checks: Option<Vec<ReadinessCheck>>,
 }
@@ -44,9 +42,6 @@ impl ProbeResult {
 /// Timeout of one probe, equal to the kubelet's default.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for the declared port to open after the probe of an undeclared port has succeeded.
-const DECLARED_PORT_GRACE: Duration = Duration::from_secs(2);
-
 /// Duration of one round of probes. Rounds repeat for as long as the pod exists.
 const ROUND: Duration = Duration::from_secs(3600);
 
@@ -57,7 +52,8 @@ const HEALTH: HealthPolicy = HealthPolicy { period: Duration::from_secs(10), tim
 pub(super) async fn probe_pod(pod: ProbeTarget, mut found: impl FnMut(ProbeResult)) {
     // The container started before this instant, so initial delays are never cut short.
     let began = clock::now();
-    let port = serving_port(&pod).await;
+    let port = pod.port;
+    until_ready(pod.ip, port, &Probe::Tcp).await;
     let mut report = |passed| found(ProbeResult { instance: pod.instance, port, passed });
     report(false);
     let Some(checks) = &pod.checks else { return };
@@ -73,25 +69,6 @@ pub(super) async fn probe_pod(pod: ProbeTarget, mut found: impl FnMut(ProbeResul
     // If the probe fails again before the kubelet has seen it succeed, the pod's status does not change.
     let address = Address::Socket(SocketAddr::new(pod.ip, last.0));
     match watch_health(&address, &last.1, HEALTH, report).await {}
-}
-
-/// Waits until the chosen port is open and returns it, or the fallback if only that one opens.
-async fn serving_port(pod: &ProbeTarget) -> u16 {
-    let declared = pod.port;
-    let Some(undeclared) = pod.fallback else {
-        until_ready(pod.ip, declared, &Probe::Tcp).await;
-        return declared;
-    };
-    // The first open port wins; the declared one is checked first.
-    tokio::select! {
-        biased;
-        () = until_ready(pod.ip, declared, &Probe::Tcp) => return declared,
-        () = until_ready(pod.ip, undeclared, &Probe::Tcp) => {}
-    }
-    match tokio::time::timeout(DECLARED_PORT_GRACE, until_ready(pod.ip, declared, &Probe::Tcp)).await {
-        Ok(()) => declared,
-        Err(_elapsed) => undeclared,
-    }
 }
 
 async fn until_ready(ip: IpAddr, port: u16, probe: &Probe) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 
 use super::Uid;
 
@@ -34,8 +35,18 @@ impl ServiceFacts {
         })
     }
 
-    /// Returns whether the Service selects the pods with these labels.
-    pub(super) fn selects(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.namespace == namespace && self.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+    /// Returns whether the Service selects pods of a workload, by its template's `labels` or those of its controller.
+    pub(super) fn selects(&self, id: &FunctionId, kind: WorkloadKind, labels: &BTreeMap<String, String>) -> bool {
+        let is_stateful = kind == WorkloadKind::StatefulSet;
+        let has_label = |(key, value): (&String, &String)| match key.as_str() {
+            "statefulset.kubernetes.io/pod-name" | "controller-revision-hash" => {
+                is_stateful && value.rsplit_once('-').is_some_and(|(owner, _)| owner == &*id.name)
+            }
+            "apps.kubernetes.io/pod-index" => is_stateful,
+            // The hash does not show its Deployment, so another label must.
+            "pod-template-hash" => !is_stateful && self.selector.len() > 1,
+            _ => labels.get(key) == Some(value),
+        };
+        *self.namespace == *id.namespace && self.selector.iter().all(has_label)
     }
 }

@@ -105,7 +105,7 @@ impl Workload {
 
     /// Returns whether the workload is a function whose pod template `service` selects.
     pub(super) fn is_selected_by(&self, service: &ServiceFacts) -> bool {
-        self.function.as_ref().is_some_and(|function| service.selects(&self.id.namespace, &function.labels))
+        self.function.as_ref().is_some_and(|function| service.selects(&self.id, self.kind, &function.labels))
     }
 
     /// The owner that its pods refer to.

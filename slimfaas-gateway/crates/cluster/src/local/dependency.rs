@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::caller::Caller;
+use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::visibility::Trust;
 use slimfaas_runtime::clock;
@@ -22,9 +23,12 @@ use super::supervisor::LocalCluster;
 /// Startup timeout of a dependency. A database may take long to recover, and is not restarted meanwhile.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(86_400);
 
+/// Time that a restarted process without a port must run to be ready, so that a crash loop starts no dependents.
+const RESTART_PROBATION: Duration = Duration::from_secs(1);
+
 enum DependencyEnd {
     Stopped,
-    Exited { ran: Duration, success: bool },
+    Exited { ran: Duration, success: bool, status: String },
 }
 
 /// Runs the process, with restarts according to its policy, until `stopping` becomes true.
@@ -39,7 +43,9 @@ pub(super) async fn run(
     loop {
         let ended = run_once(&cluster, &name, entry, &output, &stopping).await;
         cluster.set_process_ready(&name, false);
-        let DependencyEnd::Exited { ran, success } = ended else { return };
+        let DependencyEnd::Exited { ran, success, status } = ended else { return };
+        let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &status);
+        cluster.process_failures.lock().insert(name.clone(), failure);
         let again = match entry.restart {
             ProcessRestart::Always => true,
             ProcessRestart::OnFailure => !success,
@@ -87,7 +93,7 @@ async fn run_once(
         Ok(process) => process,
         Err(error) => {
             tracing::error!(process = name, program = entry.launch.command[0], %error, "failed to start process");
-            return DependencyEnd::Exited { ran: begin.elapsed(), success: false };
+            return DependencyEnd::Exited { ran: begin.elapsed(), success: false, status: error.to_string() };
         }
     };
     tracing::info!(process = name, pid = process.pid().as_raw_nonzero(), port, "process started");
@@ -101,21 +107,30 @@ async fn run_once(
             let success = status.as_ref().is_ok_and(std::process::ExitStatus::success);
             let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
             tracing::warn!(process = name, status, "process exited");
-            DependencyEnd::Exited { ran: begin.elapsed(), success }
+            DependencyEnd::Exited { ran: begin.elapsed(), success, status }
         }
         never = watch_readiness(cluster, name, port) => match never {},
     }
 }
 
-/// A process is ready when its port accepts connections, or immediately if it has none.
+/// A process is ready when its port accepts connections, or without a port, when it runs.
 async fn watch_readiness(cluster: &LocalCluster, name: &str, port: Option<u16>) -> std::convert::Infallible {
+    let mut is_restart = false;
+    if let Some(failure) = cluster.process_failures.lock().get_mut(name) {
+        // This attempt may succeed.
+        failure.severity = FailureSeverity::Delayed;
+        is_restart = true;
+    }
     if let Some(port) = port {
         let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         let policy = StartPolicy { startup_timeout: STARTUP_TIMEOUT, answer_timeout: Duration::from_secs(1) };
         while let Err(error) = probe::wait_ready(&address, &Probe::Tcp, policy).await {
             tracing::warn!(process = name, %error, "dependency is not ready yet");
         }
+    } else if is_restart {
+        sleep(RESTART_PROBATION).await;
     }
+    cluster.process_failures.lock().remove(name);
     cluster.set_process_ready(name, true);
     std::future::pending().await
 }

@@ -31,6 +31,9 @@ const DRAIN_PERIOD: Duration = Duration::from_millis(10);
 /// The shortest drain timeout; functions with a longer request timeout get that.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
+/// Interval at which the reason why a starting replica is not ready is updated.
+const DIAGNOSIS_PERIOD: Duration = Duration::from_secs(3);
+
 enum ReplicaEnd {
     Stopped,
     /// The process exited; contains its run time and the reason.
@@ -140,7 +143,11 @@ async fn watch_readiness(
 ) -> Result<Infallible, NeverReady> {
     let probe = Probe::Http { path: fill.fill(&entry.health.path), protocol: entry.spec.protocol };
     let Health { timeout, startup_timeout, .. } = entry.health;
-    probe::wait_ready(address, &probe, StartPolicy { startup_timeout, answer_timeout: timeout }).await?;
+    tokio::select! {
+        biased;
+        ready = probe::wait_ready(address, &probe, StartPolicy { startup_timeout, answer_timeout: timeout }) => ready?,
+        never = diagnose(cluster, replica, address, &probe, timeout) => match never {},
+    }
     cluster.note_start(replica, StartPhase::Listening);
     cluster.set_pod(replica, PodState::Ready, Some(address.clone()));
     if entry.spec.freeze_for.is_none() {
@@ -148,6 +155,22 @@ async fn watch_readiness(
     }
     let watch = || watch_ready(cluster, replica, entry, address, &probe);
     Ok(freeze::while_unused(cluster, replica, process, fill.port.unwrap_or_default(), watch).await)
+}
+
+/// Keeps recording why the health check of a starting replica fails.
+async fn diagnose(
+    cluster: &LocalCluster,
+    replica: &Replica,
+    address: &Address,
+    probe: &Probe,
+    timeout: Duration,
+) -> Infallible {
+    loop {
+        sleep(DIAGNOSIS_PERIOD).await;
+        if let Err(error) = probe::check(address, probe, timeout).await {
+            cluster.set_unhealthy(replica, &format!("the health check at {address} fails: {error}"));
+        }
+    }
 }
 
 async fn watch_ready(
@@ -162,6 +185,9 @@ async fn watch_ready(
         tracing::warn!(pod = %replica.pod, ready, "health changed");
         let state = if ready { PodState::Ready } else { PodState::Starting };
         cluster.set_pod(replica, state, Some(address.clone()));
+        if !ready {
+            cluster.set_unhealthy(replica, &format!("the health check at {address} no longer passes"));
+        }
     };
     probe::watch_health(address, probe, policy, changed).await
 }

@@ -48,6 +48,8 @@ pub struct LocalCluster {
     table: Arc<Table>,
     functions: BTreeMap<FunctionId, LocalFunction>,
     processes: BTreeMap<String, AtomicBool>,
+    /// The last exit of each entry of `processes` that has not been ready since.
+    pub(super) process_failures: Mutex<BTreeMap<String, StartFailure>>,
     pub(super) ports: Arc<Ports>,
     /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its origin.
     reserved_ports: BTreeMap<String, PortLease>,
@@ -140,6 +142,7 @@ impl LocalCluster {
             table,
             functions,
             processes: manifest.processes.keys().map(|name| (name.clone(), AtomicBool::new(false))).collect(),
+            process_failures: Mutex::default(),
             ports,
             reserved_ports,
             launcher: Launcher { wrapper: options.wrapper, state: Arc::new(state), callers: Arc::default() },
@@ -260,6 +263,16 @@ impl LocalCluster {
     /// Marks a replica as failed: its process cannot start or has exited, and is restarted after a backoff.
     pub(super) fn set_failed(&self, replica: &Replica, message: &str) {
         self.change_pod(replica, PodState::Failed("CrashLoopBackOff".into()), None, Some(message.into()));
+    }
+
+    /// Records why the health check of a running replica fails, unless an earlier exit explains more.
+    pub(super) fn set_unhealthy(&self, replica: &Replica, message: &str) {
+        let Some(function) = self.functions.get(&replica.function) else { return };
+        let mut state = function.lock();
+        let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
+        if known.failure.as_ref().is_none_or(|last| last.severity == FailureSeverity::Slow) {
+            known.failure = Some(StartFailure::new(FailureSeverity::Slow, "Unhealthy", message));
+        }
     }
 
     fn change_pod(&self, replica: &Replica, pod_state: PodState, address: Option<Address>, message: Option<Arc<str>>) {
@@ -390,6 +403,10 @@ impl Cluster for LocalCluster {
         let state = self.functions.get(workload)?.lock();
         let starting = state.replicas.iter().filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
         StartFailure::worst(starting.map(|replica| replica.failure.clone()))
+    }
+
+    fn process_failure(&self, name: &str) -> Option<StartFailure> {
+        self.process_failures.lock().get(name).cloned()
     }
 
     fn logs<'a>(

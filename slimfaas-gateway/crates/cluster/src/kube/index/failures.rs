@@ -4,12 +4,37 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 
 use super::{Index, TrackedPod};
+use crate::kube::Uid;
 use crate::kube::pod::{PodFacts, PodOwner, Stage};
 
 /// Time for which an eviction explains a missing replica, in seconds. Evicted pods may remain for days.
 const EVICTION_SECONDS: i64 = 60;
 
+/// Number of pods rejected in a row from which their replacements are expected to be rejected too.
+const REJECTIONS_BROKEN: u32 = 3;
+
+/// The latest pod of a workload that a kubelet evicted or rejected. StatefulSets delete such pods at once.
+pub(super) struct Eviction {
+    failure: StartFailure,
+    /// Time of the eviction, in Unix seconds.
+    at: i64,
+    /// Number of evictions in a row that were less than [`EVICTION_SECONDS`] apart.
+    count: u32,
+}
+
 impl Index {
+    /// Remembers the eviction of a pod, if this update is the first to show it.
+    pub(super) fn note_eviction(&mut self, pod: &PodFacts) {
+        let (Some(at), Some(failure)) = (pod.evicted_at, &pod.failure) else { return };
+        let Some(workload) = self.workload_of(pod).map(|workload| Uid::clone(&workload.uid)) else { return };
+        let is_new = self.pods.get(&pod.uid).is_none_or(|known| known.facts.evicted_at.is_none());
+        let last = self.evictions.get(&workload).filter(|last| last.at > at - EVICTION_SECONDS);
+        if is_new && last.is_none_or(|last| last.at <= at) {
+            let count = last.map_or(1, |last| last.count.saturating_add(1));
+            self.evictions.insert(workload, Eviction { failure: failure.clone(), at, count });
+        }
+    }
+
     /// Returns why a workload lacks ready replicas at `now`, in Unix seconds.
     pub(crate) fn start_failure(&self, id: &FunctionId, now: i64) -> Option<StartFailure> {
         let tracked = self.chosen(id).or_else(|| self.workloads.get(self.by_id.get(id)?.first()?))?;
@@ -22,15 +47,26 @@ impl Index {
         let current = if unready.is_empty() {
             workload.failure.as_ref().or_else(|| self.events.about(&workload.uid)).filter(|_| is_short).cloned()
         } else {
-            let starting = unready.into_iter().filter(|pod| pod.facts.stage != Stage::Terminating);
-            let explain =
-                |pod: &TrackedPod| pod.facts.ready.then(|| closed_port(pod)).or_else(|| self.pod_failure(&pod.facts));
-            StartFailure::worst(starting.map(explain))
+            let starting = unready.iter().filter(|pod| pod.facts.stage != Stage::Terminating);
+            StartFailure::worst(starting.map(|pod| Some(self.explain_unready(pod))))
         };
-        let owner = workload.as_owner();
-        let evicted = self.owned_by(&owner).find(|pod| is_short && pod.evicted_at > Some(now - EVICTION_SECONDS));
-        let eviction = evicted.and_then(|pod| pod.failure.clone());
+        let current = current.or_else(|| is_short.then(|| missing_pod(unready.first().copied())));
+        let eviction = self.evictions.get(&workload.uid).filter(|last| is_short && last.at > now - EVICTION_SECONDS);
+        let eviction = eviction.map(|last| {
+            // A replacement that a kubelet has accepted, or that waits for another node, may still start.
+            let may_start = unready.iter().any(|pod| pod.facts.step.is_admitted() || pod.facts.failure.is_some());
+            let is_broken = last.count >= REJECTIONS_BROKEN && !may_start;
+            let severity = if is_broken { FailureSeverity::Broken } else { last.failure.severity };
+            StartFailure { severity, ..last.failure.clone() }
+        });
         eviction.into_iter().chain(current).max_by_key(|failure| failure.severity)
+    }
+
+    fn explain_unready(&self, pod: &TrackedPod) -> StartFailure {
+        if pod.facts.ready {
+            return closed_port(pod);
+        }
+        self.pod_failure(&pod.facts).unwrap_or_else(|| pod.facts.step.explain())
     }
 
     /// Returns why the Job with this UID has no running pod: the failure of its current attempt, else of an ended one.
@@ -62,6 +98,15 @@ impl Index {
                 .then(|| event.clone()),
         }
     }
+}
+
+/// Explains a replica that has no pod, although its controller reports no error.
+fn missing_pod(terminating: Option<&TrackedPod>) -> StartFailure {
+    let (reason, message) = match terminating {
+        Some(pod) => ("Terminating", format!("pod {} is still terminating", pod.facts.name)),
+        None => ("PodNotCreated", "the workload's controller has not created a pod".to_owned()),
+    };
+    StartFailure::new(FailureSeverity::Slow, reason, &message)
 }
 
 /// Explains a pod that is ready for Kubernetes but not for the gateway, as is any slow pod without a readiness probe.

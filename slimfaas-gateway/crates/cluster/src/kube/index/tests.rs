@@ -257,21 +257,40 @@ fn one_untrusted_pod_makes_its_workload_digest_untrusted() {
 }
 
 #[test]
-fn replaces_and_reports_a_wrong_port() {
+fn the_port_of_a_probe_does_not_replace_a_closed_port() {
     let mut index = index();
     index.put_workload(function("d", "fib"));
     let mut facts = pod("a", ("ReplicaSet", "rs", "fib-1"), "10.0.0.1", true);
     facts.ports = ports(json!({
         "name": "main", "ports": [{"containerPort": 5000}], "readinessProbe": {"httpGet": {"port": 5001}},
     }));
+    facts.serving.answers_on = Some(5001);
     index.put_pod(facts);
     index.put_probe_result(&uid("a"), ProbeResult { port: 5001, ..PASSED });
-    let report = index.report(&id("fib")).expect("a function");
-    assert_eq!(report.pods[0].url, Some(BaseUrl::http(Address::Socket("10.0.0.1:5001".parse().unwrap()))));
-    assert_eq!(
-        report.problems[0].to_string(),
-        "SlimFaas/Port: nothing listens on the declared port 5000; used instead: 5001, the port of its probe"
-    );
+    assert_eq!(states(&index, "fib"), [PodState::Starting]);
+    index.put_probe_result(&uid("a"), LISTENS);
+    assert_eq!(states(&index, "fib"), [PodState::Ready]);
+}
+
+#[test]
+fn services_select_by_the_labels_that_controllers_add() {
+    let set = workload(WorkloadKind::StatefulSet, "s", "fib", 0, json!({"SlimFaas/Function": "true"}));
+    let workloads = [set, function("d", "fib")];
+    for (selector, expected) in [
+        (json!({"statefulset.kubernetes.io/pod-name": "fib-0"}), [true, false]),
+        (json!({"statefulset.kubernetes.io/pod-name": "fib-db-0"}), [false, false]),
+        (json!({"app": "fib", "apps.kubernetes.io/pod-index": "0"}), [true, false]),
+        (json!({"app": "fib", "controller-revision-hash": "fib-5d8"}), [true, false]),
+        (json!({"app": "fib", "pod-template-hash": "5d8"}), [false, true]),
+        (json!({"pod-template-hash": "5d8"}), [false, false]),
+    ] {
+        let object = json!({
+            "metadata": {"uid": "s", "namespace": DEMO, "name": "front"},
+            "spec": {"selector": selector, "ports": [{"port": 80}]},
+        });
+        let service = ServiceFacts::of(serde_json::from_value(object).expect("a Service")).expect("complete");
+        assert_eq!(workloads.each_ref().map(|one| one.is_selected_by(&service)), expected, "{selector}");
+    }
 }
 
 #[test]
@@ -448,8 +467,29 @@ fn past_failures_do_not_explain_later_starts() {
     index.put_pod(PodFacts { ip: None, stage: Stage::Scheduled, ..running.clone() });
     assert_eq!(reason(&index, 0).as_deref(), Some("FailedMount"));
     index.put_pod(running.clone());
-    assert_eq!(reason(&index, 0), None);
+    assert_eq!(reason(&index, 0).as_deref(), Some("ContainersNotReady"));
     let failure = Some(StartFailure::new(FailureSeverity::Delayed, "Evicted", ""));
     index.put_pod(PodFacts { uid: uid("b"), stage: Stage::Ended, failure, evicted_at: Some(0), ..running });
-    assert_eq!((reason(&index, 59).as_deref(), reason(&index, 60)), (Some("Evicted"), None));
+    assert_eq!(reason(&index, 59).as_deref(), Some("Evicted"));
+    assert_eq!(reason(&index, 60).as_deref(), Some("ContainersNotReady"));
+}
+
+#[test]
+fn repeated_rejections_are_broken_until_a_pod_is_admitted() {
+    use FailureSeverity::{Broken, Delayed, Slow};
+    let mut index = index();
+    let severity = |index: &Index| index.start_failure(&id("db"), 0).map(|failure| failure.severity);
+    let replica = |name: &str| pod(name, ("StatefulSet", "s", "db"), "10.0.0.1", false);
+    index.put_workload(workload(WorkloadKind::StatefulSet, "s", "db", 0, Value::Null));
+    assert_eq!(severity(&index), Some(Slow));
+    for (name, expected) in [("a", Delayed), ("b", Delayed), ("c", Broken)] {
+        let failure = Some(StartFailure::new(Delayed, "SysctlForbidden", ""));
+        let rejected = PodFacts { stage: Stage::Ended, failure, evicted_at: Some(0), ..replica(name) };
+        index.put_pod(rejected.clone());
+        index.put_pod(rejected);
+        index.remove_pod(&uid(name));
+        assert_eq!(severity(&index), Some(expected), "{name}");
+    }
+    index.put_pod(replica("d"));
+    assert_eq!(severity(&index), Some(Delayed));
 }

@@ -134,7 +134,7 @@ fn access(object: &PodObject, spec: &PodSpec, facts: &PodFacts, function: Functi
         allowed: function.allowed_callers,
         open_ports: function.open_ports.iter().filter_map(|text| port(spec, text)).collect(),
         scrape_ports: annotated.into_iter().chain(named).take(SCRAPE_PORTS_MAX).collect(),
-        call_ports: facts.ports.choose(&facts.owner.name, &[], None).numbers().collect(),
+        call_ports: vec![facts.ports.choose(&facts.owner.name, &[], None).number],
     };
     // Dropping an exclusion would admit its caller, so the whole namespace must use the gateway instead.
     if access.excluded.len() > EXCLUSIONS_MAX || access.excluded.iter().any(|name| name == "*") {

@@ -8,8 +8,8 @@ import { make, patch, symbol } from "./dom.js";
 import { bytes } from "./format.js";
 import { table } from "./table.js";
 
-/** The gateway's default address, for curl commands: the dashboard has another port. */
-const GATEWAY = ["localhost", "127.0.0.1"].includes(location.hostname) ? "http://localhost:30021" : "http://slimfaas:5000";
+/** The gateway's usual address on Kubernetes: a forwarded port, or the Service. */
+const SERVICE = ["localhost", "127.0.0.1"].includes(location.hostname) ? "http://localhost:30021" : "http://slimfaas:5000";
 /** Prefix under which a function's headers pass the browser and proxies without effect. */
 const WRAPPED = "slimfaas-header-";
 const RESPONSE_BYTES_MAX = 8 << 20;
@@ -47,6 +47,12 @@ function row(list, context, name, text) {
     own?.State === "Asleep" && context.isAdministrator && wakeButton(context, own));
 }
 
+/** Returns the gateway's origin, for curl commands: the dashboard has another port. */
+function gateway(context) {
+  const port = [...context.state.Gateways.values()].find((one) => one.IsSelf)?.Port;
+  return port ? new URL(`http://${location.hostname}:${port}`).origin : SERVICE;
+}
+
 function frame(context, name, api) {
   const node = make("iframe", { src: "viewer.html", title: `API of ${name}`, sandbox: "allow-scripts allow-forms allow-downloads" });
   const { port1, port2 } = new MessageChannel();
@@ -56,7 +62,7 @@ function frame(context, name, api) {
     // The frame cannot load files itself: a sign-on proxy would miss its cookie.
     const files = ["swagger-ui.css.gz", "swagger-ui-bundle.js.gz", "viewer.js"];
     const [style, ...scripts] = await Promise.all(files.map((file) => source(context, file)));
-    const spec = { ...api, info: { title: name }, servers: [{ url: GATEWAY }] };
+    const spec = { ...api, info: { title: name }, servers: [{ url: gateway(context) }] };
     node.contentWindow?.postMessage({ style, scripts, spec, canCall: context.isAdministrator }, "*", [port2]);
   };
   node.addEventListener("load", () => start().catch((error) => context.notify(error.message)), { once: true });
@@ -71,11 +77,11 @@ async function source(context, file) {
 /** Sends a request of the frame to the function `name`. */
 async function call(context, name, { url, method, headers, body }) {
   // Parsing resolves dot segments. The gateway checks the path again, since a proxy may decode it further.
-  const { href } = new URL(url);
-  if (!href.startsWith(`${GATEWAY}/function/${name}/`)) throw new Error(`Blocked: this page only calls /function/${name}/.`);
+  const [{ href }, origin] = [new URL(url), gateway(context)];
+  if (!href.startsWith(`${origin}/function/${name}/`)) throw new Error(`Blocked: this page only calls /function/${name}/.`);
   const wrapped = Object.fromEntries(headers.map(([header, value]) => [WRAPPED + header, value]));
   const options = { callee: name, method, headers: wrapped, body, signal: context.signal };
-  const response = await context.request(href.slice(GATEWAY.length + 1), options);
+  const response = await context.request(href.slice(origin.length + 1), options);
   if (response.type === "opaqueredirect") throw new Error("The response is a redirect, which this page does not follow.");
   const own = [...response.headers].filter(([header]) => header.startsWith(WRAPPED));
   return { status: response.status, headers: own.map(([header, value]) => [header.slice(WRAPPED.length), value]), body: await read(response) };

@@ -116,8 +116,9 @@ impl App {
     ///
     /// Fails if a port, a directory or a telemetry endpoint is unusable. The store's files are opened later.
     #[expect(clippy::too_many_lines, reason = "it lists all parts in the order in which they need each other")]
-    pub async fn build(config: Config, source: FunctionSource) -> Result<Self, BuildError> {
+    pub async fn build(mut config: Config, source: FunctionSource) -> Result<Self, BuildError> {
         let (mut listeners, addresses) = bind(&config)?;
+        config.listen.ports = addresses.iter().map(SocketAddr::port).collect();
         let dashboard = dashboard::bind(&config)?;
         let dashboard_address = dashboard.as_ref().and_then(|listener| listener.local_addr().ok());
         // One core is enough for the dashboard's few users.

@@ -6,6 +6,7 @@ mod hostile {
     mod connections;
     mod documents;
     mod flood;
+    mod fragments;
     mod gateways;
     mod jobs;
     mod paths;

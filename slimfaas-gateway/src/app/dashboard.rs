@@ -75,6 +75,7 @@ pub(super) fn status(
             ClusterSource::Fixed(_) => "none",
             ClusterSource::Kubernetes => "address",
         },
+        port: config.listen.ports.first().copied().filter(|_| config.cluster != ClusterSource::Kubernetes),
         volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };

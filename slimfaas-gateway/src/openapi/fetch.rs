@@ -10,7 +10,7 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
-use slimfaas_proxy::upstream::limit_http2;
+use slimfaas_proxy::h2_limits::LimitedHttp2;
 use slimfaas_runtime::net;
 use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector};
 use slimfaas_table::view::Endpoint;
@@ -131,7 +131,7 @@ async fn get(
         UpstreamProtocol::H2c => {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder.initial_stream_window_size(u32::from(BUFFER_BYTES));
-            let (mut sender, connection) = builder.handshake(TokioIo::new(limit_http2(stream))).await?;
+            let (mut sender, connection) = builder.handshake(TokioIo::new(LimitedHttp2::to_function(stream))).await?;
             net::drive(read(sender.send_request(request), bytes_max), connection).await
         }
     }

@@ -32,9 +32,9 @@ const ESCAPES: [&str; 6] = [
     "sessionStorage.length",
     "parent.sessionStorage.length",
     "document.cookie",
-    "fetch('http://localhost:30021/function/victim/x')",
-    "fetch('http://localhost:30021/function/hostile/%2e%2e/victim/x')",
-    "fetch('http://localhost:30021/async-functions/victim/queue', { method: 'DELETE' })",
+    "fetch('http://GATEWAY/function/victim/x')",
+    "fetch('http://GATEWAY/function/hostile/%2e%2e/victim/x')",
+    "fetch('http://GATEWAY/async-functions/victim/queue', { method: 'DELETE' })",
 ];
 
 /// Executes an operation with its default values, and waits for `expected` in the result.
@@ -81,7 +81,9 @@ fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
         execute(frame, "fields", "Hello GET /fields")?;
         execute(frame, "dots", "Blocked")?;
         execute(frame, "shell", "--data-raw '-$(id)'")?;
-        for escape in ESCAPES {
+        let host = format!("localhost:{}", gateway.address.port());
+        frame.see("#operations-hostile-hostile_shell .responses-wrapper", &format!("{host}/function/hostile/shell"))?;
+        for escape in ESCAPES.map(|escape| escape.replace("GATEWAY", &host)) {
             let error = frame.evaluate(format!("(async () => {escape})().then(() => '', String)"))?.to_string();
             ensure!(error.contains("SecurityError") || error.contains("Blocked"), "{escape}: {error}");
         }

@@ -19,6 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
+use super::fragments;
+
 const HEAD: &str = "HTTP/1.1 200 OK\r\n";
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n";
 
@@ -28,6 +30,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The function that sends [`LARGE_BODY`] as fast as HTTP/2 flow control allows.
 const HTTP2_DOWNLOAD: &str = "h2-download";
 static LARGE_BODY: [u8; 8 << 20] = [0; 8 << 20];
+
+/// The function that [`fragments::serve`] implements.
+const HTTP2_FRAGMENTS: &str = "h2-fragments";
 
 /// A function that responds with `start`, and then repeats `piece`. It subscribes to the event of its name, and speaks
 /// HTTP/2 if that starts with `h2-`.
@@ -73,6 +78,7 @@ pub(super) fn within_the_limits() -> Vec<Arc<HostileFunction>> {
         function("long-redirect", format!("HTTP/1.1 307 x\r\nlocation: /{text}\r\ncontent-length: 0\r\n\r\n"), ""),
         function("h2-silent", "", ""),
         function(HTTP2_DOWNLOAD, "", ""),
+        function(HTTP2_FRAGMENTS, "", ""),
     ]
 }
 
@@ -102,6 +108,9 @@ impl HostileFunction {
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
         self.connections.fetch_add(1, Ordering::Relaxed);
+        if self.name == HTTP2_FRAGMENTS {
+            return fragments::serve(stream).await;
+        }
         if self.name == HTTP2_DOWNLOAD {
             let service = hyper::service::service_fn(|_request: http::Request<hyper::body::Incoming>| {
                 std::future::ready(Ok::<_, Infallible>(http::Response::new(Full::new(Bytes::from_static(&LARGE_BODY)))))
@@ -188,9 +197,38 @@ fn a_function_that_hangs_leaves_connections_for_others() -> Result<()> {
         hanging.wait_for_requests(held.len())?;
     }
     for _ in 0..LIMIT {
-        assert_eq!(gateway.get("/function/f/x")?.status, 503);
+        // Rejected clients keep their connections, which fill the budget.
+        let mut connection = Connection::open(gateway.address)?;
+        connection.send("GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n")?;
+        assert_eq!(connection.answer()?.status, 503);
+        held.push(connection);
         assert_eq!(gateway.get("/function/healthy/x")?.status, 200);
     }
+    Ok(())
+}
+
+#[test]
+fn waiting_publishers_leave_connections_for_others() -> Result<()> {
+    let ((hanging, _latch), (other, _other_latch)) = (Backend::blocked()?, Backend::blocked()?);
+    let gateway = Fixed::at(other.address)
+        .function("hanging", format!("http://{}", hanging.address), &json!({"SlimFaas/SubscribeEvents": "own"}))
+        .set("SlimFaas__Limits__Connections", 80)
+        .start_ready()?;
+    let mut held = Vec::new();
+    let mut hold = |target: &str, count: usize| -> Result<()> {
+        for _ in 0..count {
+            let mut connection = Connection::open(gateway.address)?;
+            connection.send(format!("GET {target} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+            held.push(connection);
+        }
+        Ok(())
+    };
+    hold("/publish-event/own", 66)?;
+    gateway.wait_for_metric("slimfaas_events_published_total", &[], 66)?;
+    // These reach into the last eighth.
+    hold("/function/f/x", 6)?;
+    other.wait_for_requests(6)?;
+    assert_eq!(publish(&gateway, "own", "respond-async")?.status, 429);
     Ok(())
 }
 

@@ -46,6 +46,7 @@ fn requests(functions: &[Arc<HostileFunction>]) -> Vec<(String, usize)> {
     let mut requests = vec![
         (get("/function/silent/x", &format!("Cookie: {text}\r\n")), 2000),
         (get("/function/endless-body/x", ""), 100),
+        (get("/function/h2-fragments/x", ""), 40),
         (get("/function/tunnel/x", "Connection: upgrade\r\nUpgrade: websocket\r\n"), 32),
         (get("/openapi.json", ""), 4),
         (get("/metrics", ""), 4),

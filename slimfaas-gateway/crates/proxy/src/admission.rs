@@ -111,11 +111,20 @@ impl Admission {
 
     /// Returns whether a function gets another synchronous call while `requests` are in progress. In the last eighth,
     /// it may not hold more than remains free. Small clients are exempt, so that an attacker cannot lock them out.
-    pub(crate) fn admits_call(&self, client: IpAddr, function: &Live, requests: u64) -> bool {
+    /// Its undelivered `events` count as calls, since their publishers may be waiting.
+    pub(crate) fn admits_call(
+        &self,
+        client: IpAddr,
+        function: &Live,
+        requests: u64,
+        events: impl FnOnce() -> usize,
+    ) -> bool {
         // Idle connections count as free, since they can be evicted.
         let free = self.open.limit().saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
         let calls = function.in_flight.load(Ordering::Relaxed) + function.waiting.load(Ordering::Relaxed);
-        free >= self.open.limit() / 8 || u64::from(calls) < free.max(CALLS_MIN) || !self.open.is_among_largest(client)
+        free >= self.open.limit() / 8
+            || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
+            || !self.open.is_among_largest(client)
     }
 
     /// Counts an HTTP/1.1 connection to a function.

@@ -47,6 +47,12 @@ pub enum Priority {
     Unused(u64),
 }
 
+impl Priority {
+    fn is_unused(self) -> bool {
+        matches!(self, Self::Unused(_))
+    }
+}
+
 /// The budget is exhausted, and no other client holds more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the budget of {limit} is exhausted")]
@@ -362,6 +368,10 @@ struct FunctionAccount<H> {
     grants: BTreeMap<u64, (u64, Arc<H>)>,
     /// Id of the grant at which the last comparison ended.
     compared_to: u64,
+    /// Grants that the last full scan found unused, with the highest priority last.
+    unused: Vec<(Priority, u64)>,
+    /// Searches to skip before the next full scan, so that one costs [`COMPARED`] comparisons on average.
+    scan_delay: usize,
 }
 
 impl<F: Clone + Eq + Hash, H: Holding> Accounts<F, H> {
@@ -371,6 +381,8 @@ impl<F: Clone + Eq + Hash, H: Holding> Accounts<F, H> {
             held: 0,
             grants: BTreeMap::new(),
             compared_to: 0,
+            unused: Vec::new(),
+            scan_delay: 0,
         });
         function.grants.insert(id, (0, holding));
     }
@@ -445,7 +457,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Accounts<F, H> {
 }
 
 impl<H: Holding> FunctionAccount<H> {
-    /// The grant with the highest priority among the next few.
+    /// The grant with the highest priority among the next few or, if these are all in use, an unused one.
     fn candidate(&mut self) -> Option<(u64, Priority)> {
         let after = (Bound::Excluded(self.compared_to), Bound::Unbounded);
         let compared = self.grants.range(after).chain(&self.grants).take(COMPARED.min(self.grants.len()));
@@ -457,7 +469,26 @@ impl<H: Holding> FunctionAccount<H> {
                 first = Some((id, priority));
             }
         }
-        first
+        first.filter(|(_, priority)| priority.is_unused()).or_else(|| self.find_unused()).or(first)
+    }
+
+    /// Searches all grants for an unused one, which may follow thousands of calls that hang.
+    fn find_unused(&mut self) -> Option<(u64, Priority)> {
+        while let Some(&(_, id)) = self.unused.last() {
+            match self.grants.get(&id).map(|(amount, holding)| holding.priority(*amount)) {
+                Some(priority) if priority.is_unused() => return Some((id, priority)),
+                _ => self.unused.pop(),
+            };
+        }
+        if self.scan_delay > 0 {
+            self.scan_delay -= 1;
+            return None;
+        }
+        let all = self.grants.iter().map(|(id, (amount, holding))| (holding.priority(*amount), *id));
+        self.unused = all.filter(|(priority, _)| priority.is_unused()).collect();
+        self.unused.sort_unstable();
+        self.scan_delay = (self.grants.len() / COMPARED).saturating_sub(self.unused.len());
+        self.unused.last().map(|&(priority, id)| (id, priority))
     }
 }
 

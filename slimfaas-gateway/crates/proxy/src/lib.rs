@@ -25,6 +25,7 @@ pub mod enqueue;
 pub mod events;
 mod exchange;
 pub mod fast_path;
+pub mod h2_limits;
 pub mod headers;
 mod io;
 pub mod listener;
@@ -239,9 +240,9 @@ async fn serve_call(
         // Boxed to keep the future of synchronous calls small.
         return Box::pin(enqueue::serve(connection, function, call.path_offset, head, body, outcome)).await;
     }
-    let Gateway { admission, limits, stats, .. } = &*connection.core.gateway;
+    let Gateway { admission, events, limits, stats, .. } = &*connection.core.gateway;
     let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
-    if !admission.admits_call(connection.peer.ip(), &function.live, requests) {
+    if !admission.admits_call(connection.peer.ip(), &function.live, requests, || events.backlog(&function.id)) {
         return outcome.reject(Rejection::TooManyConnections);
     }
     if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {

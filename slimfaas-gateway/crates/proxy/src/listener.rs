@@ -12,7 +12,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use http::{Request, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioTimer;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use slimfaas_config::Limits;
 use slimfaas_runtime::clock::{self, Tick};
@@ -27,6 +27,7 @@ use super::{Core, Gateway, fast_path, serve_request};
 use crate::caller::Connection;
 use crate::deliver::{self, Deliveries};
 use crate::fast_path::HttpDate;
+use crate::h2_limits::LimitedHttp2;
 use crate::io::ReadBuffers;
 use crate::timeouts::{ClientStream, ClientTimeouts, ConnectionActivity, ResponseRate, TooSlow};
 
@@ -227,6 +228,7 @@ async fn serve_with_hyper(
         // the future would double its size.
         Box::pin(serve_request(Rc::clone(&served), request, stream)).map(Ok::<_, Infallible>)
     });
+    let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
     let serving = pin!(server.serve_connection_with_upgrades(io, service));
     let finish = |serving: Pin<&mut auto::UpgradeableConnection<'_, _, _, _>>| {
         serving.graceful_shutdown();

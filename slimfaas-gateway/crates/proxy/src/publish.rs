@@ -158,6 +158,11 @@ impl Events {
         self.spool.state()
     }
 
+    /// Returns the number of events that are in delivery to a function.
+    pub(crate) fn backlog(&self, function: &FunctionId) -> usize {
+        self.backlogs.of(function).events
+    }
+
     /// Counts an event against the limit until the guard is dropped.
     fn begin(&self) -> Result<Publishing, Rejection> {
         let permit = Arc::clone(&self.at_once).try_acquire_owned();
@@ -188,9 +193,16 @@ impl Events {
 
     /// Removes and returns the functions whose backlog exceeds what is free. They miss the event only for the sake of a
     /// subscriber that keeps up; without one, the publisher is asked to retry.
-    fn shed(&self, to: &mut Subscribers) -> Result<Vec<Arc<Function>>, Rejection> {
+    fn shed(&self, connection: &Connection, to: &mut Subscribers) -> Result<Vec<Arc<Function>>, Rejection> {
         let free = EventUsage { events: self.at_once.available_permits(), kib: self.memory.available_permits() };
-        let shed: Vec<_> = to.functions.extract_if(.., |to| self.backlogs.of(&to.id).exceeds(free)).collect();
+        let (gateway, client) = (&connection.core.gateway, connection.peer.ip());
+        let requests = gateway.stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+        let is_overloaded = |function: &mut Arc<Function>| {
+            let backlog = self.backlogs.of(&function.id);
+            let has_connections = || gateway.admission.admits_call(client, &function.live, requests, || backlog.events);
+            !backlog.keeps_up() && (backlog.exceeds(free) || !has_connections())
+        };
+        let shed: Vec<_> = to.functions.extract_if(.., is_overloaded).collect();
         let keeps_up = |function: &Arc<Function>| function.is_serving && self.backlogs.of(&function.id).keeps_up();
         if shed.is_empty() || !to.external.is_empty() || to.functions.iter().any(keeps_up) {
             return Ok(shed);
@@ -334,7 +346,7 @@ async fn publish(
     };
     // Looked up again, since the body may have taken long.
     let mut subscribers = find_subscribers(connection, &caller, &name, &path)?;
-    let overloaded = events.shed(&mut subscribers)?;
+    let overloaded = events.shed(connection, &mut subscribers)?;
     let kib = publishing.memory.insert(events.reserve(&head, &payload, &subscribers)?).num_permits();
     for private in subscribers.functions.iter().filter(|function| !receives(function, &Caller::Outside, &name, &path)) {
         gateway.proxy_warnings.check(&head.headers, &caller, &private.id);

@@ -4,7 +4,6 @@
 
 pub(crate) mod h1;
 mod h2;
-mod h2_reader;
 pub mod message;
 pub(crate) mod pool;
 pub(crate) mod response;
@@ -17,7 +16,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 pub use h1::ResponseFault;
 use h1::{H1Failure, H1Request, H1Upload};
-pub use h2_reader::limit_http2;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
 use hyper::body::Body as HttpBody;
 use hyper::ext::ReasonPhrase;

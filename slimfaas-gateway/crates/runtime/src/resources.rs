@@ -5,7 +5,7 @@ mod budget;
 
 use std::path::Path;
 
-pub use self::allocator::fit_allocator;
+pub use self::allocator::{fit_allocator, is_under_memory_pressure};
 pub use self::budget::{CONNECTION_BYTES, MEMORY_BYTES_MIN, ProcessBudget};
 
 /// File descriptors per client connection: its socket, plus an upstream connection or a body file.

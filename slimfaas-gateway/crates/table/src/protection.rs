@@ -16,7 +16,8 @@ const DENIED_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 const NO_AGENTS: &str = "Only the gateway checks callers. Install the node agent to guard direct connections to pods.";
 const NO_REPORT: &str = "its node does not report a guard. Check that the node's agent runs with the current keys and \
-    version and can reach the gateway, and that the pod has the function's annotations";
+    version and can reach the gateway, that the gateway has a RoleBinding in the function's namespace, and that the \
+    pod has the function's annotations";
 const UNAUTHENTICATED: &str = "This gateway cannot authenticate the node agents, so guards are unconfirmed and may \
     drop its calls. Check that the gateway's node runs an agent with the current keys and version.";
 

@@ -55,6 +55,8 @@ pub(crate) struct StatusSources {
     pub silence: Option<PeerSilence>,
     /// The method by which this gateway identifies callers without a node agent.
     pub callers: &'static str,
+    /// The port for calls; `None` on Kubernetes, where clients use that of a Service.
+    pub port: Option<u16>,
     /// Size in bytes of the store's volume.
     pub volume_bytes: Option<u64>,
     /// True if there is a dashboard.
@@ -280,6 +282,7 @@ impl StatusCollector {
             behind: lags.iter().find(|(name, _)| *name == peer.name).map(|(_, lag)| *lag),
             disk_used: None,
             callers: None,
+            port: None,
             silent_seconds: sources
                 .silence
                 .as_ref()
@@ -299,6 +302,7 @@ impl StatusCollector {
                 Some(true) => Some("kernel"),
                 Some(false) | None => Some(sources.callers),
             },
+            port: sources.port,
             silent_seconds: Some(0),
             store_problems: problems(status.as_ref()),
             is_ready: true,

@@ -135,6 +135,9 @@ pub(super) struct GatewayRow {
     pub(super) disk_used: Option<f64>,
     /// The method by which callers are identified.
     pub(super) callers: Option<&'static str>,
+    /// The port for calls, if it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) port: Option<u16>,
     pub(super) silent_seconds: Option<u64>,
     /// Kinds of the store's problems. Their messages are for administrators only.
     #[serde(skip_serializing_if = "Vec::is_empty")]

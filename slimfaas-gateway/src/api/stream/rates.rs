@@ -134,7 +134,8 @@ impl RecentCalls {
 
 pub(super) fn rounded(number: f64, decimals: i32) -> f64 {
     let factor = 10_f64.powi(decimals);
-    (number * factor).round() / factor
+    // Adding zero turns -0.0, the sum of no numbers, into 0.0.
+    (number * factor).round() / factor + 0.0
 }
 
 #[cfg(test)]
@@ -173,6 +174,11 @@ mod tests {
         calls.follow(1_000_000, 0, covered);
         calls.follow(10, 5, covered);
         assert!(calls.rates(covered).0 > 0.0);
+    }
+
+    #[test]
+    fn zero_has_no_sign() {
+        assert_eq!(rounded(-0.0, 2).to_string(), "0");
     }
 
     #[test]

@@ -99,6 +99,7 @@ fn reading() -> StatusReading {
             behind: Some(0),
             disk_used: Some(0.21),
             callers: Some("kernel"),
+            port: None,
             silent_seconds: Some(0),
             store_problems: vec!["disk_full"],
             is_ready: true,
@@ -146,6 +147,7 @@ impl Scene {
             peers: None,
             silence: None,
             callers: "none",
+            port: None,
             volume_bytes: None,
             has_pages: true,
         };

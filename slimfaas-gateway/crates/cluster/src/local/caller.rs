@@ -15,8 +15,12 @@ use parking_lot::Mutex;
 use rustix::process::Pid;
 use slimfaas_model::caller::Caller;
 use slimfaas_table::CallerIndex;
+use tokio::sync::Semaphore;
 
 use super::procfs;
+
+/// Limits concurrent lookups: each occupies a thread with milliseconds of CPU time.
+static LOOKUPS: Semaphore = Semaphore::const_new(2);
 
 /// The process groups of this cluster, with the workloads that they run.
 #[derive(Default)]
@@ -50,8 +54,10 @@ impl CallerIndex for LocalCallers {
             if !peer.ip().to_canonical().is_loopback() && peer.ip() != local.ip() {
                 return Caller::Outside;
             }
+            // The thread holds the permit, since it outlives a cancelled request.
+            let Ok(permit) = LOOKUPS.acquire().await else { return Caller::Outside };
             let groups = self.groups.lock().clone();
-            let found = tokio::task::spawn_blocking(move || owner(peer, local, &groups)).await;
+            let found = tokio::task::spawn_blocking(move || (owner(peer, local, &groups), permit).0).await;
             found.ok().flatten().unwrap_or(Caller::Outside)
         })
     }

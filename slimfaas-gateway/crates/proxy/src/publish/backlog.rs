@@ -20,9 +20,9 @@ impl EventUsage {
         self.events < CONCURRENCY_MAX
     }
 
-    /// Returns whether a function with this backlog lags, and holds more than is `free`.
+    /// Returns whether a function with this backlog holds more than is `free`.
     pub(super) fn exceeds(self, free: Self) -> bool {
-        !self.keeps_up() && (self.events > free.events || self.kib > free.kib)
+        self.events > free.events || self.kib > free.kib
     }
 }
 

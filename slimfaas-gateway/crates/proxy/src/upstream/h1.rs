@@ -16,8 +16,9 @@ use slimfaas_runtime::net::upstream::UpstreamStream;
 use slimfaas_table::view::Endpoint;
 use tokio::io::AsyncWrite as _;
 
-use super::message::{BodyFraming, BodyPart, HEADS_MAX, Malformed, ResponseHead, read_response, write_header};
+use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
 use super::pool::{H1, Pool, PooledConnection};
+use crate::h2_limits::HEADS_MAX;
 use crate::io::poll_write_all;
 use crate::request_body::{BodyFault, RequestBody};
 

@@ -10,10 +10,10 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use slimfaas_table::view::Endpoint;
 
-use super::h2_reader::limit_http2;
 use super::pool::Pool;
 use super::response::FunctionBody;
 use super::{ForwardFailure, Outbound, body_failure, failure_of};
+use crate::h2_limits::LimitedHttp2;
 use crate::request_body::RequestBody;
 
 /// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in memory, so it must
@@ -43,7 +43,7 @@ async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<Reques
     let mut builder = http2::Builder::new(LocalExecutor);
     builder.timer(TokioTimer::new()).max_send_buf_size(SEND_BYTES);
     builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-    let (sender, driver) = builder.handshake(TokioIo::new(limit_http2(stream))).await.ok()?;
+    let (sender, driver) = builder.handshake(TokioIo::new(LimitedHttp2::to_function(stream))).await.ok()?;
     hyper::rt::Executor::execute(&LocalExecutor, driver);
     pool.put_shared(endpoint, sender.clone());
     Some(sender)

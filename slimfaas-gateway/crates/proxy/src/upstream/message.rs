@@ -11,9 +11,6 @@ use httparse::{Header, ParserConfig, Status};
 /// Maximum number of headers in a response; hyper has the same limit for requests.
 const HEADERS_MAX: usize = 100;
 
-/// Maximum number of heads in response to one request, including interim (1xx) ones.
-pub(super) const HEADS_MAX: u8 = 100;
-
 /// Maximum bytes of a chunk-size line with its extensions, or of all trailers.
 const FRAMING_BYTES_MAX: usize = 16 * 1024;
 

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
@@ -12,6 +13,16 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::h1::{H1Body, ResponseFault};
 use crate::request_body::{BodyFault, UploadNote};
+
+/// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body takes little CPU.
+const DISCARD_BURST_BYTES: usize = 8 << 20;
+
+/// Bytes that are discarded between two pauses: 25 MiB per second.
+const DISCARD_STEP_BYTES: usize = 256 << 10;
+const DISCARD_PAUSE: Duration = Duration::from_millis(10);
+
+/// A smaller frame counts as this many bytes, since it takes as much work.
+const FRAME_BYTES_MIN: usize = 256;
 
 /// A response body as it arrives.
 pub(crate) enum FunctionBody {
@@ -90,7 +101,13 @@ impl FunctionBody {
 
 /// Reads and drops a body of any size, then finishes the upload or returns the connection to the pool.
 pub(super) async fn discard(mut incoming: FunctionBody, status: u16) -> Result<(), ResponseFault> {
-    while poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()?.is_some() {
+    let mut allowance = DISCARD_BURST_BYTES;
+    while let Some(frame) = poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()? {
+        allowance = allowance.saturating_sub(frame.into_data().map_or(0, |data| data.len()).max(FRAME_BYTES_MIN));
+        if allowance == 0 {
+            tokio::time::sleep(DISCARD_PAUSE).await;
+            allowance = DISCARD_STEP_BYTES;
+        }
         // One read can yield thousands of tiny chunks, which must not starve the core's other tasks.
         tokio::task::coop::consume_budget().await;
     }

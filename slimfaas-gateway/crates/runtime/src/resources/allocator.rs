@@ -1,13 +1,54 @@
-//! Configures glibc's allocator for small memory limits.
+//! Configures glibc's allocator for small memory limits, and reports memory pressure.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::clock::{self, Instant};
+
+/// Time for which a thread reuses a measurement of the heap, which locks all arenas.
+const MEASUREMENT_TTL: Duration = Duration::from_millis(10);
+
+/// Size of the heap in bytes from which memory is under pressure; the initial value applies without a memory limit.
+static PRESSURE_BYTES: AtomicU64 = AtomicU64::new(2 << 30);
 
 /// Memory limit in bytes up to which freed memory matters more than the speed of allocations.
 const SMALL_MEMORY_BYTES: u64 = 256 << 20;
 
-/// Makes the allocator retain less freed memory, if the limit of `memory` bytes is small.
+/// Makes the allocator retain less freed memory, if the limit of `memory` bytes is small, and sets the threshold of
+/// [`is_under_memory_pressure`].
 pub fn fit_allocator(memory: Option<u64>) {
-    if memory.is_some_and(|memory| memory <= SMALL_MEMORY_BYTES) {
+    let Some(memory) = memory else { return };
+    PRESSURE_BYTES.store(memory / 2, Ordering::Relaxed);
+    if memory <= SMALL_MEMORY_BYTES {
         retain_less();
     }
+}
+
+/// Returns whether live allocations exceed half of the memory limit. Always false without glibc.
+pub fn is_under_memory_pressure() -> bool {
+    thread_local!(static LAST: Cell<Option<(Instant, u64)>> = const { Cell::new(None) });
+    let recent = LAST.get().filter(|(at, _)| clock::now() < *at + MEASUREMENT_TTL);
+    let (at, bytes) = recent.unwrap_or_else(|| {
+        let bytes = heap_bytes();
+        (clock::now(), bytes)
+    });
+    LAST.set(Some((at, bytes)));
+    bytes > PRESSURE_BYTES.load(Ordering::Relaxed)
+}
+
+/// Unlike the resident size, this falls as soon as memory is freed.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "mallinfo2 has no safe wrapper")]
+fn heap_bytes() -> u64 {
+    // SAFETY: the call takes no arguments and returns plain numbers.
+    let heap = unsafe { libc::mallinfo2() };
+    (heap.uordblks + heap.hblkhd) as u64
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+fn heap_bytes() -> u64 {
+    0
 }
 
 /// By default, each thread gets an arena whose free memory other threads cannot use, and the size from which blocks are

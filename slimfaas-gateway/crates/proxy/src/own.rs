@@ -99,8 +99,8 @@ impl OwnRequest<'_> {
         self.connection.is_agent
     }
 
-    /// Returns whether the gateway runs in local mode and the request comes from the same machine: neither from a page
-    /// of another origin, nor through a proxy or tunnel that announces itself.
+    /// Returns whether the gateway runs in local mode and the request comes from the same machine. Cross-origin
+    /// requests and requests with forwarding headers do not count.
     pub fn is_from_local_user(&self) -> bool {
         self.pages().checks_all()
             && self.connection.peer.ip().to_canonical().is_loopback()

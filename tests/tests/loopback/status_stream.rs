@@ -64,19 +64,20 @@ fn administrators_follow_changes() -> Result<()> {
     let (event, data) = events.next()?.context("an event")?;
     let state: Value = serde_json::from_str(&data)?;
     assert_eq!((event.as_str(), state["Functions"].as_array().map(Vec::len)), ("state", Some(2)));
-    assert_eq!(fixture.gateway.get("/function/open/x")?.status, 200);
     let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+    let (mut has_edge, mut omits_unchanged) = (false, false);
+    while !(has_edge && omits_unchanged) {
+        assert!(Instant::now() < deadline, "edge: {has_edge}, only the called function: {omits_unchanged}");
+        assert_eq!(fixture.gateway.get("/function/open/x")?.status, 200);
         let (event, data) = events.next()?.context("an event")?;
         let changes: Value = serde_json::from_str(&data)?;
         assert_eq!(event, "changes");
         let names = changes["Functions"].as_array().into_iter().flatten().map(|function| &function["Name"]);
-        assert!(names.into_iter().all(|name| name == "open"), "{data}");
-        if changes["Edges"][0]["Source"] == "outside" && changes["Edges"][0]["Target"] == "default/open" {
-            return Ok(());
-        }
-        assert!(Instant::now() < deadline, "the call is in no event");
+        // The other function changes once too, when its first replica count is recorded.
+        omits_unchanged |= names.eq(["open"].iter());
+        has_edge |= changes["Edges"][0]["Source"] == "outside" && changes["Edges"][0]["Target"] == "default/open";
     }
+    Ok(())
 }
 
 #[test]

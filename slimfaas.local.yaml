@@ -39,7 +39,7 @@ functions:
       SlimFaas/ReplicasMin: "0"
       SlimFaas/ReplicasAtStart: "1"
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
-    # A replica gets requests once this answers 2xx or 3xx.
+    # A replica gets requests once this answers 2xx or 3xx; without `health`, once it accepts connections.
     health:
       path: /health
 

@@ -76,6 +76,7 @@ fn report(name: &str, replicas: u32, spec: &Arc<FunctionSpec>) -> FunctionReport
     FunctionReport {
         id: FunctionId::new(NAMESPACE, name),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::clone(spec),
         problems: Arc::default(),
         image: None,

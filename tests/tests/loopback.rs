@@ -18,6 +18,7 @@ mod loopback {
     mod events;
     mod failures;
     mod forwarding;
+    mod hosts;
     mod https;
     mod jobs;
     mod large_bodies;
@@ -32,6 +33,7 @@ mod loopback {
     mod proxies;
     mod retries;
     mod scaling;
+    mod sessions;
     mod slowness;
     mod smuggling;
     mod status_stream;

@@ -216,7 +216,7 @@ mod tests {
         ] {
             let path = PathAndQuery::from_static(target);
             let method = Method::from_bytes(method.as_bytes()).expect("a method");
-            let route = router::route(&method, &path).expect("a route");
+            let route = router::route(&method, None, &path).expect("a route");
             assert_eq!(needs_administrator(&route, &method, &path), Ok(for_administrators), "{method} {target}");
         }
     }

@@ -112,6 +112,7 @@ mod tests {
         table.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::new(FunctionSpec { default_visibility: visibility, ..FunctionSpec::default() }),
             problems: Arc::default(),
             image: None,

@@ -98,6 +98,7 @@ mod tests {
         FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: problems.into(),
             image: None,

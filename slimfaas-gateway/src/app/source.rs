@@ -88,7 +88,7 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
     }
     config.store_is_ephemeral |= !manifest.state.persistent && config.store_directory.is_none();
     let mut configs: Vec<Config> = (0..manifest.nodes).map(|node| local_node(node, &manifest, &config)).collect();
-    let table = Table::new(&config.namespace);
+    let table = Table::with_hosts(&config.namespace, configs[0].host_rules());
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
     let options = LocalOptions { output: Output::to_stdout(config.log.no_color), wrapper };
@@ -176,7 +176,7 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
 ///
 /// Returns the problems of an invalid list or URL template.
 pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem>), Vec<Problem>> {
-    let table = Table::new(&config.namespace);
+    let table = Table::with_hosts(&config.namespace, config.host_rules());
     let templates =
         config.url_templates().map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
     let functions = fixed_functions::parse(text, &templates, &config.namespace)?;
@@ -245,7 +245,7 @@ fn create_private_directory(dir: &Path) -> io::Result<()> {
 ///
 /// Fails if the URL template is invalid, or no API client can be created.
 pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
-    let table = Table::new(&config.namespace);
+    let table = Table::with_hosts(&config.namespace, config.host_rules());
     let options = KubeOptions {
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),

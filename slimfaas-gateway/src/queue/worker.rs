@@ -452,6 +452,7 @@ mod tests {
         table.put(FunctionReport {
             id: function("f"),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: Arc::default(),
             image: None,

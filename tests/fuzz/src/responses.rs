@@ -34,7 +34,7 @@ fn read(method: &Method, input: &[u8]) -> Option<(StatusCode, BytesMut, Vec<u8>)
     let (status, head, mut framing) = loop {
         let mut output = BytesMut::new();
         let (length, (status, framing)) = read_response(&input, method, |head| {
-            write_response(head, method, &mut output)?;
+            write_response(head, method, |_| (), &mut output)?;
             Ok((head.status, head.body))
         })
         .ok()??;

@@ -80,6 +80,7 @@ impl Function {
         FunctionReport {
             id: self.id(),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
             problems: Arc::default(),
             image: None,

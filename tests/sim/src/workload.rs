@@ -223,6 +223,7 @@ pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
     FunctionReport {
         id: id(name),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
         problems: Arc::new([]),
         image: None,

@@ -80,7 +80,7 @@ fn no_private_file_is_served_by_any_server() -> Result<()> {
             return Ok(());
         }
     };
-    let mut fixed = Fixed::new();
+    let mut fixed = Fixed::new().set("SlimFaas__FunctionDomains", "apps");
     let mut functions = Vec::new();
     for (server, process) in &servers {
         for rules in RULES {
@@ -108,8 +108,8 @@ fn no_private_file_is_served_by_any_server() -> Result<()> {
             left -= paths;
             let paths: Vec<String> = (0..paths).map(|_| obfuscated_path(&mut random)).collect();
             let calls = paths.iter().flat_map(|path| functions.iter().map(move |(name, rules)| (name, rules, path)));
-            let origin = random.pick(&["", "", "", "http://gateway", "HTTP://other:1"]);
-            let requests = calls.clone().map(|(name, _, path)| request(origin, name, path));
+            let (scheme, is_by_host) = (random.pick(&["", "", "", "http://", "HTTP://"]), random.below(2) == 0);
+            let requests = calls.clone().map(|(name, _, path)| request(scheme, is_by_host, name, path));
             connection.send(requests.collect::<String>())?;
             for (name, rules, path) in calls {
                 let answer = connection.answer().with_context(|| format!("no answer for {path} of {name}"))?;
@@ -138,8 +138,15 @@ fn no_private_file_is_served_by_any_server() -> Result<()> {
     Ok(())
 }
 
-fn request(origin: &str, function: &str, path: &str) -> String {
-    format!("GET {origin}/function/{function}{path} HTTP/1.1\r\nHost: gateway\r\n\r\n")
+/// Returns a request for the function's host or for its prefix. With a `scheme`, its target is in absolute form.
+fn request(scheme: &str, is_by_host: bool, function: &str, path: &str) -> String {
+    let (host, prefix) = match is_by_host {
+        // A target cannot start with another separator.
+        true => (format!("{function}.apps"), if path.starts_with('/') { "" } else { "/" }.to_owned()),
+        false => ("gateway".to_owned(), format!("/function/{function}")),
+    };
+    let origin = if scheme.is_empty() { String::new() } else { format!("{scheme}{host}") };
+    format!("GET {origin}{prefix}{path} HTTP/1.1\r\nHost: {host}\r\n\r\n")
 }
 
 /// The files served on one connection.

@@ -38,6 +38,7 @@ fn adds_forwarded_headers() -> Result<()> {
             "te: trailers",
             "x-forwarded-for: 9.9.9.9, 8.8.8.8, 127.0.0.1",
             "x-forwarded-host: api.example.com:8080",
+            "x-forwarded-prefix: /function/f",
             "x-forwarded-proto: https",
         ]
     );

@@ -167,7 +167,7 @@ fn authorizes_every_target_form_by_its_path() -> Result<()> {
         ("GET http://other/function/secret/ HTTP/1.1\r\nHost: gateway".into(), 404),
         ("GET HTTP://GATEWAY/function/f/x/../admin HTTP/1.1\r\nHost: gateway".into(), 404),
         (format!("GET http://{authority}/function/f/%61dmin HTTP/1.1\r\nHost: f"), 404),
-        ("GET http://u:p@gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(), 404),
+        ("GET http://u:p@gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(), 400),
         ("GET /function/f/admin HTTP/1.1\r\nHost: a\r\nHost: b".into(), 400),
         ("GET /function/f/public HTTP/1.1\r\nHost: a\r\nHost: a".into(), 400),
         ("GET /function/f/public HTTP/1.1".into(), 400),

@@ -14,7 +14,7 @@ use super::{CLIPPY, WORKSPACE, debug_binary, linted};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass them.
 const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
-    | binary(loopback) & test(/smuggling|slowness|failures|visibility|streaming|https/)";
+    | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
 /// Variables that lengthen tests for `--soak`.
 const SOAK: &[(&str, &str)] = &[

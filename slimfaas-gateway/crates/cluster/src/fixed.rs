@@ -45,6 +45,7 @@ fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
     FunctionReport {
         id,
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::new(function.spec),
         problems: function.problems.into(),
         image: None,

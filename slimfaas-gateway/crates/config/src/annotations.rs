@@ -12,6 +12,7 @@ mod scale;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod web;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -220,8 +221,8 @@ const ANNOTATIONS: &[Annotation] = &[
               `/admin.json`; `Private:/admin/` and `Public:/admin` cover only `/admin` and paths below it. The first \
               matching entry decides. Entries without a prefix have `DefaultVisibility`; an unknown prefix counts as \
               `Private:`. A private entry also covers other spellings of its path (case, encodings, `;x`), a public \
-              one only its own. A path with a `..` segment (also encoded) or with two leading slashes is private if \
-              any entry or `DefaultVisibility` is. At most 256 entries; with more, all paths that these do not cover \
+              one only its own. A path with a `..` segment (also encoded), with two leading slashes, or that is not \
+              UTF-8 after repeated decoding (`%E9`, `100%25effective`) is private if any entry or `DefaultVisibility` is. At most 256 entries; with more, all paths that these do not cover \
               are private.",
         read: lists::path_rules,
     },
@@ -342,11 +343,69 @@ const ANNOTATIONS: &[Annotation] = &[
               `/openapi.json` ([openapi.md](openapi.md)).",
         read: api_document,
     },
+    Annotation {
+        name: "SlimFaas/Hosts",
+        allowed: "up to 16 comma-separated host names",
+        default: "empty",
+        doc: "Host names at whose root the function is served, besides `NAME.DOMAIN` and `NAME.NAMESPACE.DOMAIN`. They \
+              must be within `SlimFaas__FunctionDomains` ([host routing](web-applications.md#host-routing)).",
+        read: web::hosts,
+    },
+    Annotation {
+        name: "SlimFaas/PreserveHost",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "The function receives the client's `Host` instead of the replica's address below `/function/NAME` too, \
+              and with queued requests and events.",
+        read: |draft, from| draft.spec.web.preserves_host = draft.choice(from, BOOLEANS, draft.last.web.preserves_host),
+    },
+    Annotation {
+        name: "SlimFaas/Cors",
+        allowed: "`Gateway`, `Function`",
+        default: "`Gateway`",
+        doc: "The CORS policy that applies below `/function/NAME`. `Function`: preflight requests are forwarded, and \
+              the gateway adds no CORS header. An invalid value counts as `Function`.",
+        read: |draft, from| draft.spec.web.owns_cors = draft.choice(from, CORS_OWNERS, true),
+    },
+    Annotation {
+        name: "SlimFaas/SessionAffinity",
+        allowed: "comma-separated `Cookie`, `ClientIP`, `Header:NAME`; or `None`",
+        default: "`None`",
+        doc: "Sends the requests of a session to one replica, through any gateway. The first entry that a request has \
+              decides ([session affinity](web-applications.md#session-affinity)).",
+        read: web::affinity,
+    },
+    Annotation {
+        name: "SlimFaas/WaitingPage",
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "A browser that has waited a second for the function to start gets a page that shows the progress, and \
+              then the application ([waiting page](web-applications.md#waiting-page)).",
+        read: |draft, from| {
+            draft.spec.web.has_waiting_page = draft.choice(from, BOOLEANS, draft.last.web.has_waiting_page);
+        },
+    },
+    Annotation {
+        name: "SlimFaas/NoWakePaths",
+        allowed: "up to 16 comma-separated paths",
+        default: "empty",
+        doc: "GET and HEAD requests for these paths, or for paths below them, neither wake the function nor keep it \
+              awake ([requests that do not wake](web-applications.md#requests-that-do-not-wake)).",
+        read: web::no_wake_paths,
+    },
+    Annotation {
+        name: "SlimFaas/NoWakeUserAgents",
+        allowed: "up to 16 comma-separated texts",
+        default: "empty",
+        doc: "The same for requests whose `User-Agent` contains one of these texts, in upper or lower case.",
+        read: web::no_wake_user_agents,
+    },
 ];
 
 const BOOLEANS: &[(&str, bool)] = &[("true", true), ("false", false)];
 const VISIBILITIES: &[(&str, Visibility)] = &[("Public", Visibility::Public), ("Private", Visibility::Private)];
 const VISIBILITIES_DOC: &str = "`Public`, `Private`";
+const CORS_OWNERS: &[(&str, bool)] = &[("Gateway", false), ("Function", true)];
 const TRUSTS: &[(&str, Trust)] = &[("Trusted", Trust::Trusted), ("Untrusted", Trust::Untrusted)];
 const TRUSTS_DOC: &str = "`Trusted`, `Untrusted`";
 const DIRECT_ACCESSES: &[(&str, DirectAccess)] =

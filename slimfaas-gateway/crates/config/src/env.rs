@@ -196,6 +196,7 @@ fn load_onto(
     choose_store(&mut draft.config);
     otlp::finish(&mut draft);
     check_nodes(&draft.config, &mut problems, &mut warnings);
+    check_domains(&draft.config, &mut problems);
     warnings.extend(vars.iter().filter(|(name, _)| !read.contains(*name)).filter_map(warn_about));
     if problems.is_empty() {
         Ok(Loaded { config: draft.config, warnings })
@@ -312,6 +313,18 @@ fn choose_store(config: &mut Config) {
         (ClusterSource::Fixed(_), Some(dir)) if dir.as_os_str() == "none" => None,
         (_, dir) => dir,
     };
+}
+
+/// Rejects function domains in which every name is one of the gateway's.
+fn check_domains(config: &Config, problems: &mut Vec<Problem>) {
+    let rules = config.host_rules();
+    for domain in config.function_domains.iter().filter(|domain| rules.is_gateway(&format!("*.{domain}"))) {
+        let message = format!(
+            "all names in {domain} are the gateway's, as Services or by SlimFaas__AllowedHosts; choose another domain, \
+             or list the gateway's names one by one"
+        );
+        problems.push(Problem::new(options::FUNCTION_DOMAINS, message));
+    }
 }
 
 fn check_nodes(config: &Config, problems: &mut Vec<Problem>, warnings: &mut Vec<Problem>) {

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use slimfaas_model::address::Address;
+use slimfaas_model::host::HostRules;
 use slimfaas_model::network::IpNetwork;
 
 pub use crate::event_targets::EventTarget;
@@ -52,6 +53,8 @@ pub struct Config {
     pub cors: CorsOrigins,
     /// Further host names of the gateway; `.example.com` includes all subdomains.
     pub allowed_hosts: Vec<String>,
+    /// Domains whose host names belong to functions, in lower case.
+    pub function_domains: Vec<String>,
     /// Template of a function's address (`{pod_ip}`, `{pod_port}`, `{pod_port_N}`, `{function_name}`, `{namespace}`).
     pub base_function_url: String,
     /// Template of the address of one replica, for events, metrics and API documents.
@@ -111,6 +114,21 @@ impl Config {
     /// Fails if one is invalid, which [`env::load`] rules out.
     pub fn url_templates(&self) -> Result<UrlTemplates, UrlError> {
         UrlTemplates::parse(&self.base_function_url, self.base_function_pod_url.as_deref())
+    }
+
+    /// Returns which host names are the gateway's, and which belong to functions.
+    pub fn host_rules(&self) -> HostRules {
+        let is_local = self.cluster == ClusterSource::Local;
+        HostRules {
+            function_domains: self
+                .function_domains
+                .iter()
+                .cloned()
+                .chain(is_local.then(|| "localhost".into()))
+                .collect(),
+            gateway_names: self.allowed_hosts.clone(),
+            namespace: (!is_local).then(|| self.namespace.clone()),
+        }
     }
 }
 

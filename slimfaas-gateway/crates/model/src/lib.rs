@@ -5,7 +5,7 @@
 //! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
-//! - networking: [`address`], [`network`], [`peer`];
+//! - networking: [`address`], [`host`], [`network`], [`peer`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -20,6 +20,7 @@ pub mod delivery;
 pub mod failure;
 pub mod freeze;
 pub mod function;
+pub mod host;
 pub mod id;
 pub mod job;
 pub mod network;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use http::Uri;
+use http::{HeaderName, Uri};
 
+use crate::path::PathPrefix;
 use crate::schedule::Schedule;
 use crate::visibility::{CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility};
 
@@ -63,6 +64,38 @@ pub struct FunctionSpec {
     pub upgrade_protocols: Vec<String>,
     /// Location of the function's OpenAPI document.
     pub api_document: ApiDocumentPath,
+    /// Settings for web applications.
+    pub web: WebSpec,
+}
+
+/// The settings of a function that is a web application; `docs/web-applications.md` describes them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WebSpec {
+    /// Host names that the function asks for besides its automatic ones, in lower case.
+    pub hosts: Vec<String>,
+    /// The function receives the client's `Host` on the prefix route too.
+    pub preserves_host: bool,
+    /// The function answers CORS preflight requests on the prefix route too, and gets no CORS headers added.
+    pub owns_cors: bool,
+    /// Parts of a request that bind it to one replica, in order of precedence.
+    pub affinity: Vec<AffinityKey>,
+    /// Browsers get a page while the function starts.
+    pub has_waiting_page: bool,
+    /// Paths whose requests neither wake the function nor keep it awake.
+    pub no_wake_paths: Vec<PathPrefix>,
+    /// Parts of `User-Agent` with the same effect, in lower case.
+    pub no_wake_user_agents: Vec<String>,
+}
+
+/// One entry of `SlimFaas/SessionAffinity`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AffinityKey {
+    /// A cookie that the gateway sets.
+    Cookie,
+    /// The client's IP address.
+    ClientIp,
+    /// A header whose value the function or the client chooses.
+    Header(HeaderName),
 }
 
 /// Default replica limit for scaling by demand.
@@ -143,6 +176,7 @@ impl Default for FunctionSpec {
             closes_after_body: false,
             upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,
+            web: WebSpec::default(),
         }
     }
 }

@@ -121,7 +121,7 @@ impl Admission {
     ) -> bool {
         // Idle connections count as free, since they can be evicted.
         let free = self.open.limit().saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
-        let calls = function.in_flight.load(Ordering::Relaxed) + function.waiting.load(Ordering::Relaxed);
+        let calls = function.local_in_flight() + function.local_waiting() + function.passive.load(Ordering::Relaxed);
         free >= self.open.limit() / 8
             || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
             || !self.open.is_among_largest(client)

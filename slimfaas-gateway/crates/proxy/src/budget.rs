@@ -5,8 +5,7 @@
 
 pub mod body;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::Hash;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -74,10 +73,10 @@ pub struct Budget<F, H> {
     revoked: AtomicU64,
 }
 
-impl<F: Clone + Eq + Hash, H: Holding> Budget<F, H> {
+impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     /// Creates a budget of `limit` units of a resource.
     pub fn new(limit: u64) -> Arc<Self> {
-        let accounts = Mutex::new(Accounts { used: 0, clients: HashMap::new(), by_held: BTreeSet::new(), next: 0 });
+        let accounts = Mutex::new(Accounts { used: 0, clients: BTreeMap::new(), by_held: BTreeSet::new(), next: 0 });
         let zero = || AtomicU64::new(0);
         let (limit, released) = (AtomicU64::new(limit), Notify::new());
         Arc::new(Self { limit, accounts, released, growing: zero(), used: zero(), refused: zero(), revoked: zero() })
@@ -225,7 +224,7 @@ fn account_of(client: IpAddr) -> IpAddr {
 }
 
 /// An amount of a budget, released when dropped.
-pub struct Grant<F: Clone + Eq + Hash, H: Holding> {
+pub struct Grant<F: Clone + Ord, H: Holding> {
     budget: Arc<Budget<F, H>>,
     client: IpAddr,
     function: F,
@@ -234,7 +233,7 @@ pub struct Grant<F: Clone + Eq + Hash, H: Holding> {
     holding: Arc<H>,
 }
 
-impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
+impl<F: Clone + Ord, H: Holding> Grant<F, H> {
     /// Increases the granted amount.
     ///
     /// # Errors
@@ -295,7 +294,7 @@ impl<F: Clone + Eq + Hash, H: Holding> Grant<F, H> {
     }
 }
 
-impl<F: Clone + Eq + Hash, H: Holding> Drop for Grant<F, H> {
+impl<F: Clone + Ord, H: Holding> Drop for Grant<F, H> {
     fn drop(&mut self) {
         let mut accounts = self.budget.accounts.lock();
         accounts.close(self.client, &self.function, self.id);
@@ -351,7 +350,7 @@ impl Holding for Revocation {
 
 struct Accounts<F, H> {
     used: u64,
-    clients: HashMap<IpAddr, ClientAccount<F, H>>,
+    clients: BTreeMap<IpAddr, ClientAccount<F, H>>,
     /// Clients in order of what they hold.
     by_held: BTreeSet<(u64, IpAddr)>,
     /// The id of the next grant.
@@ -360,7 +359,7 @@ struct Accounts<F, H> {
 
 struct ClientAccount<F, H> {
     held: u64,
-    functions: HashMap<F, FunctionAccount<H>>,
+    functions: BTreeMap<F, FunctionAccount<H>>,
 }
 
 struct FunctionAccount<H> {
@@ -374,9 +373,10 @@ struct FunctionAccount<H> {
     scan_delay: usize,
 }
 
-impl<F: Clone + Eq + Hash, H: Holding> Accounts<F, H> {
+impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     fn open(&mut self, client: IpAddr, function: F, id: u64, holding: Arc<H>) {
-        let client = self.clients.entry(client).or_insert_with(|| ClientAccount { held: 0, functions: HashMap::new() });
+        let client =
+            self.clients.entry(client).or_insert_with(|| ClientAccount { held: 0, functions: BTreeMap::new() });
         let function = client.functions.entry(function).or_insert_with(|| FunctionAccount {
             held: 0,
             grants: BTreeMap::new(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Waker;
 
-use http::{HeaderMap, HeaderName, HeaderValue, request};
+use http::{HeaderMap, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
 use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::network::IpNetwork;
@@ -25,18 +25,17 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
 use crate::admission::Admitted;
-use crate::headers::is_forwarded;
+use crate::headers::{X_FORWARDED_FOR, is_forwarded};
 use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
 use crate::streams::{Stream, Streams};
 use crate::timeouts::ConnectionActivity;
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-
 /// An accepted connection and what is known of its client. Lives as long as the connection, also after an upgrade.
 pub(crate) struct Connection {
     pub(crate) core: Rc<Core>,
     pub(crate) peer: SocketAddr,
+    /// The address that the client has connected to; outside the local mode, that of the listener.
     local: SocketAddr,
     /// The peer's address, for `X-Forwarded-For`.
     peer_header: HeaderValue,
@@ -150,7 +149,7 @@ impl Connection {
     /// The client that the request's resources are accounted to: the peer, or the last address in a trusted proxy's
     /// `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
-        let last = || headers.get_all(&FORWARDED_FOR).iter().next_back()?.to_str().ok();
+        let last = || headers.get_all(X_FORWARDED_FOR).iter().next_back()?.to_str().ok();
         self.client_behind(last)
     }
 

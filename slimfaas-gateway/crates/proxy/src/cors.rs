@@ -6,36 +6,42 @@ use slimfaas_config::CorsOrigins;
 
 use crate::body::Body;
 
-/// Answers a preflight request, with a denial unless the route `allows_cors`. Returns `None` for other requests.
-pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts, allows_cors: bool) -> Option<Response<Body>> {
-    if head.method != Method::OPTIONS {
-        return None;
-    }
-    let wanted = head.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?.clone();
-    let origin = head.headers.get(header::ORIGIN)?;
+/// The gateway's own response headers, which pages may read.
+const EXPOSED: &str = "Preference-Applied, Retry-After, Server-Timing, SlimFaas-Element-Id, SlimFaas-Ignored-Fields, \
+                       SlimFaas-State";
+
+/// Returns whether a request with `Origin` is a preflight request.
+pub(crate) fn is_preflight(head: &request::Parts) -> bool {
+    head.method == Method::OPTIONS && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Answers a preflight request, with a denial if there is no `origin` to allow.
+pub(crate) fn preflight(origins: &CorsOrigins, head: &request::Parts, origin: Option<&HeaderValue>) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    if allows_cors && allow(origins, origin, headers) {
-        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, wanted);
-        if let Some(names) = head.headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
-            headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+    if origin.is_some_and(|origin| allow(origins, origin, headers)) {
+        for (asked, allowed) in [
+            (header::ACCESS_CONTROL_REQUEST_METHOD, header::ACCESS_CONTROL_ALLOW_METHODS),
+            (header::ACCESS_CONTROL_REQUEST_HEADERS, header::ACCESS_CONTROL_ALLOW_HEADERS),
+        ] {
+            headers.extend(head.headers.get(asked).map(|value| (allowed, value.clone())));
         }
     }
-    Some(response)
+    response
 }
 
 /// Allows `origin` to read the response, unless the function has sent its own CORS headers.
 pub(crate) fn annotate(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) {
-    if !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) {
-        allow(origins, origin, headers);
+    if !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) && allow(origins, origin, headers) {
+        headers.append(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
     }
 }
 
 /// Returns the headers that allow `origin` to read a function's response.
 pub(crate) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    allow(origins, origin, &mut headers);
+    annotate(origins, origin, &mut headers);
     headers
 }
 
@@ -68,7 +74,7 @@ mod tests {
             .header("access-control-request-headers", "x-one, x-two")
             .body(())
             .expect("a valid request");
-        let response = preflight(origins, &request.into_parts().0, true).expect("a preflight");
+        let response = preflight(origins, &request.into_parts().0, Some(&origin.parse().expect("a value")));
         assert_eq!(response.status(), StatusCode::NO_CONTENT);
         response.headers().clone()
     }
@@ -95,7 +101,7 @@ mod tests {
     #[test]
     fn a_plain_options_call_goes_to_the_function() {
         let request = http::Request::options("/function/f").header("origin", "https://a").body(()).expect("valid");
-        assert!(preflight(&CorsOrigins::Any, &request.into_parts().0, true).is_none());
+        assert!(!is_preflight(&request.into_parts().0));
     }
 
     #[test]
@@ -110,7 +116,7 @@ mod tests {
     fn denies_preflights_for_same_origin_routes() {
         let request = http::Request::options("/async-functions/f/dead-letters").header("origin", "https://a.example");
         let request = request.header("access-control-request-method", "DELETE").body(()).expect("a valid request");
-        let response = preflight(&CorsOrigins::Any, &request.into_parts().0, false).expect("a preflight");
+        let response = preflight(&CorsOrigins::Any, &request.into_parts().0, None);
         assert!(response.headers().is_empty(), "{:?}", response.headers());
     }
 }

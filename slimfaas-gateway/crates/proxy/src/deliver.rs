@@ -17,9 +17,11 @@ use tokio::sync::{mpsc, oneshot};
 use super::{CONNECT_ATTEMPTS_MAX, Core};
 use crate::rejection::Rejection;
 use crate::request_body::RequestBody;
+use crate::slot::SlotUse;
 use crate::trace::{self, AttemptTrace};
 use crate::upstream::{ForwardFailure, Outbound};
-use crate::{exchange, slot, visibility};
+use crate::web::affinity::{Placement, Session};
+use crate::{exchange, visibility};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and
 /// its timeout.
@@ -91,10 +93,10 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
                 Content::Whole(bytes) => RequestBody::of(bytes),
                 Content::File { file, bytes } => RequestBody::stored(file, bytes),
             };
-            let outbound = Outbound::new(head, body);
+            let mut outbound = Outbound::new(head, body);
             let delivered = tokio::select! {
                 biased; // a finished attempt counts
-                delivered = attempt(&core, &function, &outbound, is_internal, timeout, &mut trace) => delivered,
+                delivered = attempt(&core, &function, &mut outbound, is_internal, timeout, &mut trace) => delivered,
                 // Not the function's failure: without a report the attempt is repeated, and does not count.
                 () = drain.forced() => return,
             };
@@ -117,14 +119,22 @@ fn result_of(delivered: &Delivered) -> Option<AttemptResult> {
 async fn attempt(
     core: &Core,
     id: &FunctionId,
-    outbound: &Outbound,
+    outbound: &mut Outbound,
     is_internal: bool,
     timeout: Duration,
     trace: &mut AttemptTrace,
 ) -> Delivered {
     let (table, limits) = (&core.gateway.table, &core.gateway.limits);
     let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);
-    for _ in 0..CONNECT_ATTEMPTS_MAX {
+    let mut affinity = None;
+    if let Some(function) = table.view().function(id) {
+        affinity = Session::extract(function, outbound.headers_mut()).map(|session| session.affinity);
+        if function.spec.web.preserves_host {
+            outbound.restore_host();
+        }
+    }
+    let placement = Placement { kind: SlotUse::Asynchronous, affinity };
+    for attempt in 0..CONNECT_ATTEMPTS_MAX {
         let Some(function) = table.view().function(id).map(Arc::clone) else { return Delivered::Unsent };
         if !function.is_serving {
             return Delivered::Unsent;
@@ -132,15 +142,14 @@ async fn attempt(
         let now = Tick::of(clock::now());
         function.live.note_call(now);
         let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
-        let kind = slot::SlotUse::Asynchronous;
-        let slot = slot::acquire(table, &function, kind, now, limits.waiting_per_function, slot_timeout).await;
+        let slot = placement.acquire(&core.gateway, &function, now, attempt > 0, slot_timeout).await;
         let Ok(Some(slot)) = slot else { return Delivered::Unsent };
         if let Some(trace) = trace {
             trace.sent_to(&slot.endpoint);
         }
         let may_call =
             |path: &RequestPath<'_>| is_internal || visibility::of_path(&function.spec, path) == Visibility::Public;
-        match exchange::send(&core.pool, Some(id), &slot.endpoint, outbound, &may_call, timeout).await {
+        match exchange::send(&core.pool, Some(id), placement.endpoint(&slot), outbound, &may_call, timeout).await {
             Ok(response) => {
                 function.live.note_call(Tick::of(clock::now()));
                 return Delivered::Response(response);

@@ -91,6 +91,7 @@ pub(crate) async fn serve(
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
+    outcome.set_function(&function);
     let gateway = &connection.core.gateway;
     let declared = body.size_hint().exact();
     let (intake, limits) = match prepare(gateway, &function, declared) {
@@ -202,7 +203,7 @@ pub(crate) async fn serve_callback(
     head: &request::Parts,
     outcome: RequestOutcome,
 ) -> Response<Body> {
-    let call = FunctionCall { name: callback.name, path: RequestPath::ROOT, path_offset: 0 };
+    let call = FunctionCall { name: callback.name, is_by_host: false, path: RequestPath::ROOT, path_offset: 0 };
     let function = match admit(connection, &call, head).await {
         Ok(function) => function,
         Err(rejection) => return outcome.reject(rejection),

@@ -19,14 +19,14 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use codec::{FastPathRequest, OwnHeaders, write_map, write_response, write_status};
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::rt::Write as _;
 use hyper_util::rt::TokioIo;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_table::view::{Endpoint, Function};
+use slimfaas_table::view::{Endpoint, Function, View};
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use super::caller::Connection;
@@ -39,11 +39,14 @@ use super::upstream::h1::{self, H1Body, H1Failure, H1Request, H1Upload, Response
 use super::upstream::message::{BodyFraming, BodyPart, Malformed, ResponseHead, write_header};
 use super::upstream::response::FunctionBody;
 use super::upstream::{ForwardFailure, Offer, Pool};
-use super::{Forwarded, body_limits, cors, early_response, enqueue, forward, server_timing, trace, visibility};
+use super::{Forwarded, body_limits, cors, early_response, enqueue, find, forward, server_timing, trace, visibility};
 use crate::admission::SMALL_HEAD_BYTES;
 use crate::body::Body;
 use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
+use crate::web::affinity::Placement;
+use crate::web::mount::Mount;
+use crate::web::{self, no_wake};
 
 /// Data up to this size is copied, so that it is written together with what is around it.
 const COPIED_BYTES_MAX: usize = 4 * 1024;
@@ -93,6 +96,8 @@ pub(crate) async fn serve(connection: &Rc<Connection>, client: ClientStream) -> 
                 // Boxed to keep the future of the fast path small.
                 Some(length) => Box::pin(single::serve(connection, &client, input, length)).await,
                 None => {
+                    // The head may be incomplete.
+                    connection.activity.received();
                     client.borrow_mut().put_back(input.freeze());
                     return Rc::into_inner(client).map(RefCell::into_inner);
                 }
@@ -121,14 +126,17 @@ fn plan(
         // `serve_request` accounts for larger heads.
         let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
         let is_token = |value: &[u8]| gateway.own.is_own_token(value);
-        let (request, head) = FastPathRequest::read(&input, connection.peer_header(), head_bytes, is_token, output)?;
-        let function = admit(connection, &request)?;
+        let (view, peer) = (gateway.table.view(), connection.peer_header());
+        let (mut request, head) = FastPathRequest::read(&input, peer, head_bytes, view.host_rules(), is_token, output)?;
+        let function = admit(connection, &view, &request)?;
+        request.preserves_host |= function.spec.web.preserves_host;
         let is_served = if request.is_async {
             request.length <= LOGGED_BODY_BYTES_MAX as u64
         } else {
             function.spec.protocol == UpstreamProtocol::Http1
                 && function.spec.sync_calls.retry_delays.is_empty()
                 && request.length <= gateway.limits.body_bytes
+                && !needs_web_stages(&request, &function)
         };
         is_served.then_some((request, head, function))
     };
@@ -136,6 +144,15 @@ fn plan(
     input.advance(head);
     let body = take(connection, client, input, request.length);
     Ok(FastPathCall { offer: Box::new(FastPathOffer { request, body, rest: None }), function })
+}
+
+/// Returns whether a synchronous call has a session, or the gateway may answer it in place of the function.
+fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
+    let spec = &function.spec.web;
+    !spec.affinity.is_empty()
+        || spec.has_waiting_page && !function.is_serving
+        || no_wake::applies(spec, &request.method, || request.call().path, || request.header("user-agent"))
+        || request.lacks_slash() && request.header("accept").is_some_and(web::accepts_html)
 }
 
 /// Takes the next `length` bytes that the client sends, as far as they have arrived. The rest is left for its readers.
@@ -154,11 +171,13 @@ fn take(connection: &Connection, client: &Client, mut input: BytesMut, length: u
 
 /// Returns the function if the call is authorized. All rejections go through hyper, so that response times do not
 /// distinguish private functions from unknown ones.
-fn admit(connection: &Connection, request: &FastPathRequest) -> Option<Arc<Function>> {
-    let view = connection.core.gateway.table.view();
-    let call = request.call();
-    let function = view.route(call.name);
-    if !function.is_some_and(|function| visibility::of_path(&function.spec, &call.path) == Visibility::Public) {
+fn admit(connection: &Connection, view: &View, request: &FastPathRequest) -> Option<Arc<Function>> {
+    let function = find(view, request.name(), request.is_by_host);
+    if function.is_some_and(|function| !function.spec.has_private_paths()) {
+        return function.cloned();
+    }
+    let path = request.call().path;
+    if !function.is_some_and(|function| visibility::of_path(&function.spec, &path) == Visibility::Public) {
         let caller = connection.workload_now()?;
         let function = function?;
         // Pages of other sites and clients of proxies have fewer permissions than the workload that connects.
@@ -174,8 +193,10 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
     let FastPathCall { mut offer, function } = call;
     let request = &offer.request;
     let parent = request.traceparent.as_ref();
-    let mut outcome = RequestOutcome::begin(connection, &request.method, false, request.path(), parent);
-    let (is_head, closes, origin) = (request.method == Method::HEAD, request.closes, request.origin.clone());
+    let mut outcome = RequestOutcome::begin(connection, &request.method, false, || request.path(), parent);
+    let (is_head, closes) = (request.method == Method::HEAD, request.closes);
+    let has_gateway_cors = request.is_async || !request.is_by_host && !function.spec.web.owns_cors;
+    let origin = request.origin.clone().filter(|_| has_gateway_cors);
     outcome.set_function(&function);
     if request.is_async {
         // Boxed to keep the future of other calls small.
@@ -190,7 +211,7 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
     offer.rest = unread_body(connection, client, body_limits(&connection.core.gateway.limits));
     let forwarded = tokio::select! {
         biased; // a response counts
-        forwarded = forward(&connection.core, function, offer, now, &mut outcome.trace) => forwarded,
+        forwarded = forward(&connection.core, function, offer, Placement::ANY, now, &mut outcome.trace) => forwarded,
         // Dropping the outcome records that the client has gone.
         () = poll_fn(|cx| client.borrow_mut().poll_closed(cx)) => return false,
     };
@@ -216,7 +237,7 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
             }
             head.extend_from_slice(b"\r\n");
             outcome.set_status(status);
-            return relay(client, head, body, slot, outcome).await && !closes;
+            return relay(client, head, body, slot, outcome, closes).await && !closes;
         }
         Err(ForwardFailure::Final(rejection)) => rejection,
         Err(ForwardFailure::Unsent(_)) => Rejection::ConnectFailed,
@@ -292,7 +313,7 @@ async fn answer(
     output.clear();
     write_status(output, head.status, head.status.canonical_reason().unwrap_or_default());
     write_map(&head.headers, output);
-    write_header(output, "content-length", body.len().to_string().as_bytes());
+    write_header(output, "content-length", itoa::Buffer::new().format(body.len()).as_bytes());
     connection.core.date.write(output);
     output.extend_from_slice(b"\r\n");
     if !is_head {
@@ -318,8 +339,16 @@ async fn write_beside_upload(client: &Client, output: &mut BytesMut, body: &mut 
     .await
 }
 
-/// Sends the client what the function sends. `output` starts with the response's head.
-async fn relay(client: &Client, mut output: BytesMut, mut body: H1Body, slot: Slot, outcome: RequestOutcome) -> bool {
+/// Sends the client what the function sends. `output` starts with the response's head. If the connection `closes`, the
+/// caller must shut it down.
+async fn relay(
+    client: &Client,
+    mut output: BytesMut,
+    mut body: H1Body,
+    slot: Slot,
+    outcome: RequestOutcome,
+    closes: bool,
+) -> bool {
     let in_chunks = !matches!(body.framing(), BodyFraming::Length(_));
     loop {
         let step = poll_fn(|cx| match body.poll_part(cx) {
@@ -374,6 +403,9 @@ async fn relay(client: &Client, mut output: BytesMut, mut body: H1Body, slot: Sl
     // Others need not wait for a slow client.
     drop(slot);
     body.give_back(clock::now());
+    if closes {
+        client.borrow().queue_last(&mut output);
+    }
     if write(client, &mut output).await.is_err() {
         return false;
     }
@@ -460,9 +492,14 @@ impl H1Request for FastPathOffer {
         self.rest = unsent.into_body();
     }
 
-    fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Self::Head, Malformed> {
+    fn read(&self, head: &ResponseHead<'_, '_>, endpoint: &Endpoint) -> Result<Self::Head, Malformed> {
+        let request = &self.request;
+        let relocate = |headers: &mut HeaderMap| {
+            let host = HeaderValue::from_bytes(request.host()).ok();
+            Mount::new(request.prefix(), host, request.preserves_host).relocate(headers, &endpoint.url);
+        };
         let mut output = BytesMut::with_capacity(1024);
-        let found = write_response(head, &self.request.method, &mut output)?;
+        let found = write_response(head, &request.method, relocate, &mut output)?;
         Ok((head.status, output, found))
     }
 }

@@ -9,6 +9,9 @@ pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id"
 /// Header with the number of the current attempt, starting at 1.
 pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
 
+/// Header of a response that the gateway gives in place of a function that is not awake.
+pub(crate) const STATE: HeaderName = HeaderName::from_static("slimfaas-state");
+
 /// Headers of a single connection (RFC 9110 §7.6.1), besides those that `Connection` lists. The name is in lower case.
 pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
@@ -24,8 +27,8 @@ pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
     )
 }
 
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count, since the sidecars of a
@@ -166,6 +169,8 @@ pub(crate) fn prepare_request(
         // The gateway itself answers `Expect: 100-continue`.
         headers.remove(header::EXPECT);
     }
+    // Grows the map once for all `X-Forwarded-*` headers.
+    headers.reserve(4);
     let host = match authority {
         Some(authority) => HeaderValue::from_str(authority.as_str()).ok(),
         None => headers.get(header::HOST).cloned(),
@@ -182,7 +187,13 @@ pub(crate) fn prepare_request(
             entry.insert(chain);
         }
     }
-    headers.entry(X_FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+    let scheme = headers.entry(X_FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+    // Traefik names these schemes for a WebSocket handshake. Servers that compare them with `Origin` would reject it.
+    match scheme.as_bytes() {
+        b"ws" => *scheme = HeaderValue::from_static("http"),
+        b"wss" => *scheme = HeaderValue::from_static("https"),
+        _ => {}
+    }
 }
 
 /// Rewrites a response's headers or trailers for the client.
@@ -269,6 +280,13 @@ mod tests {
                 ("x-forwarded-proto", "https"),
             ],
         );
+    }
+
+    #[test]
+    fn forwards_websocket_schemes_as_those_of_http() {
+        for (given, forwarded) in [("ws", "http"), ("wss", "https")] {
+            check(&[("x-forwarded-proto", given)], &[("x-forwarded-for", "1.2.3.4"), ("x-forwarded-proto", forwarded)]);
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and [`budget`].
 //! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`], [`upstream`].
 //!    Each stage can end the request with a [`rejection`]; `outcome` logs and counts it.
-//!    `early_response` finishes an upload that outlives its response.
+//!    `early_response` finishes an upload that outlives its response. [`web`] has the stages for web applications.
 //! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
 //! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
 //!    Both send through `exchange`, which reads whole responses and follows a `redirect` within the function.
@@ -48,6 +48,7 @@ mod trace;
 pub mod upstream;
 pub mod visibility;
 mod wake;
+pub mod web;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -59,11 +60,12 @@ use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version, head
 use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
 use slimfaas_model::network::IpNetwork;
+use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_table::start::ColdStart;
-use slimfaas_table::view::Function;
+use slimfaas_table::view::{Function, View};
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
 use slimfaas_telemetry::tracer::{TRACEPARENT, Tracer};
 use slimfaas_telemetry::traffic::TrafficStats;
@@ -85,6 +87,9 @@ use crate::slot::{Slot, SlotUse};
 use crate::streams::{Stream, StreamExecutor};
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Offer, Outbound, UpstreamResponse};
+use crate::web::affinity::{Placement, Session};
+use crate::web::mount::Mount;
+use crate::web::{no_wake, waiting_page};
 
 /// State shared by all cores.
 pub struct Gateway {
@@ -165,20 +170,14 @@ pub(crate) async fn serve_request(
     let body = ClientBody::new(body, is_http1.then_some(&connection.activity));
     let outcome = {
         let parent = head.headers.get(TRACEPARENT);
-        RequestOutcome::begin(&connection, &head.method, !is_http1, target.path(), parent)
+        RequestOutcome::begin(&connection, &head.method, !is_http1, || target.path(), parent)
     };
-    if let Err(untrusted) = gateway.pages.check_local(&head) {
-        // Browsers hide the response from the page's developer. Logged once: a page can send thousands of requests.
-        if !gateway.pages.has_reported.swap(true, Ordering::Relaxed) {
-            tracing::warn!(?origin, host = ?head.headers.get(header::HOST), "rejected a request: {untrusted}");
-        }
-        return outcome.reject(Rejection::Untrusted(untrusted));
-    }
-    let allows_cors = origin.is_some() && !gateway.own.is_same_origin_only(target.path());
-    if let Some(preflight) = origin.as_ref().and_then(|_| cors::preflight(&gateway.pages.cors, &head, allows_cors)) {
-        return outcome.answer(preflight);
-    }
-    let mut route = well_formed(&head).and_then(|()| router::route(&head.method, &target));
+    let host = match check_host(gateway, &head) {
+        // A guarded port has the same routes for all hosts.
+        Ok(host) => host.filter(|_| guard.is_none()),
+        Err(rejection) => return outcome.reject(rejection),
+    };
+    let mut route = router::route(&head.method, host.as_deref(), &target);
     if let Some(guard) = guard {
         route = guard.authorize(&gateway.pages, &mut head, route);
     }
@@ -189,31 +188,46 @@ pub(crate) async fn serve_request(
     let is_async = matches!(route, Ok(Route::Async(_)));
     let too_many = || if is_async { Rejection::TooManyAsyncConnections } else { Rejection::TooManyConnections };
     // Own routes admit themselves, because health probes are exempt.
-    if !matches!(route, Ok(Route::Own) | Err(_)) && connection.admit(stream.as_deref()).is_err() {
-        route = Err(too_many());
-    }
+    let is_admitted = matches!(route, Ok(Route::Own) | Err(_)) || connection.admit(stream.as_deref()).is_ok();
     let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
         return outcome.reject(too_many());
     };
+    let function = match &route {
+        Ok(Route::Function(call) | Route::Async(call)) if is_admitted => admit(&connection, call, &head).await,
+        _ => Err(Rejection::NotFound),
+    };
+    // Only callers that may see the function get its CORS policy; for others it must look like an unknown one.
+    let owns_cors = host.is_some() || function.as_ref().is_ok_and(|function| function.spec.web.owns_cors);
+    let is_preflight = origin.is_some() && cors::is_preflight(&head);
+    // The function answers the preflight request of an asynchronous call too, but the 202 is the gateway's.
+    let is_stored = is_async && !is_preflight;
+    let origin = origin.filter(|_| (!owns_cors || is_stored) && !gateway.own.is_same_origin_only(target.path()));
+    let cors = gateway.pages.cors_for(&head);
+    if is_preflight && is_admitted && !owns_cors {
+        return outcome.answer(cors::preflight(cors, &head, origin.as_ref()));
+    }
     let mut response = match route {
-        Ok(Route::Function(call) | Route::Async(call)) => {
-            serve_call(&connection, call, is_async, head, body, outcome).await
-        }
-        // Boxed to keep the future of synchronous calls small.
+        _ if !is_admitted => outcome.reject(too_many()),
+        Ok(Route::Function(call) | Route::Async(call)) => match function {
+            // Boxed to keep the future of synchronous calls small.
+            Ok(function) if is_stored => {
+                Box::pin(enqueue::serve(&connection, function, call.path_offset, head, body, outcome)).await
+            }
+            Ok(function) => serve_call(&connection, function, call, head, body, outcome).await,
+            Err(rejection) => outcome.reject(rejection),
+        },
         Ok(Route::Callback(callback)) => Box::pin(enqueue::serve_callback(&connection, callback, &head, outcome)).await,
         Ok(Route::Event(call)) => Box::pin(publish::serve(&connection, call, head, body, outcome)).await,
         Ok(Route::Own) => Box::pin(own::serve(&connection, stream.as_deref(), &head, &target, body, outcome)).await,
         Err(rejection) => outcome.reject(rejection),
     };
-    if allows_cors && let Some(origin) = &origin {
-        cors::annotate(&gateway.pages.cors, origin, response.headers_mut());
+    if let Some(origin) = &origin {
+        cors::annotate(cors, origin, response.headers_mut());
     }
     if let Some(guard) = guard {
         guard.protect(target.path(), response.headers_mut());
     }
-    // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
-    let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
-    if is_http1 && (is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    if is_http1 && must_close(&connection, &response) {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if let Some(stream) = stream {
@@ -222,59 +236,131 @@ pub(crate) async fn serve_request(
     response
 }
 
-/// Authorizes a function call, then forwards or queues it.
+/// Returns whether an HTTP/1.1 response must announce the end of its connection.
+fn must_close(connection: &Connection, response: &Response<Body>) -> bool {
+    // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
+    let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
+    (is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS
+}
+
+/// Checks the host and origin of a request, and returns its host name if that belongs to functions.
+fn check_host(gateway: &Gateway, head: &request::Parts) -> Result<Option<String>, Rejection> {
+    let host = router::function_host(head, gateway.table.view().host_rules())?;
+    gateway.pages.check_local(head).inspect_err(|untrusted| {
+        // Browsers hide the response from the page's developer. Logged once: a page can send thousands of requests.
+        if !gateway.pages.has_reported.swap(true, Ordering::Relaxed) {
+            let (origin, host) = (head.headers.get(header::ORIGIN), head.headers.get(header::HOST));
+            tracing::warn!(?origin, ?host, "rejected a request: {untrusted}");
+        }
+    })?;
+    Ok(host)
+}
+
+/// Serves an authorized synchronous call: answers in place of the function where its annotations say so, and forwards
+/// the call otherwise.
 async fn serve_call(
     connection: &Connection,
+    mut function: Arc<Function>,
     call: FunctionCall<'_>,
-    is_async: bool,
     mut head: request::Parts,
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
-    let function = match admit(connection, &call, &head).await {
-        Ok(function) => function,
+    let gateway = &*connection.core.gateway;
+    let user_agent = || head.headers.get(header::USER_AGENT).map(HeaderValue::as_bytes);
+    let is_passive = no_wake::applies(&function.spec.web, &head.method, || call.path.clone(), user_agent);
+    if is_passive {
+        outcome.set_passive(&function);
+        if let Some(answer) = no_wake::answer(&function) {
+            return outcome.answer_or_reject(answer);
+        }
+    } else {
+        outcome.set_function(&function);
+    }
+    let mount = Mount::of(&head, call.path_offset, function.spec.web.preserves_host);
+    if call.path_offset == head.uri.path().len()
+        && web::is_navigation(&head)
+        && let Some(redirect) = mount.redirect_to_root(head.uri.query())
+    {
+        return outcome.answer(redirect);
+    }
+    let limits = match check_call(connection, &function, &head, &body) {
+        Ok(limits) => limits,
         Err(rejection) => return outcome.reject(rejection),
     };
-    outcome.set_function(&function);
-    if is_async {
-        // Boxed to keep the future of synchronous calls small.
-        return Box::pin(enqueue::serve(connection, function, call.path_offset, head, body, outcome)).await;
+    let mut first_start = None;
+    if function.spec.web.has_waiting_page && !function.is_serving && web::is_navigation(&head) {
+        // Boxed to keep the future of other calls small.
+        match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await {
+            Ok(ready) => (function, first_start) = (ready.function, ready.cold_start),
+            Err(answer) => return outcome.answer_or_reject(answer),
+        }
     }
-    let Gateway { admission, events, limits, stats, .. } = &*connection.core.gateway;
-    let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
-    if !admission.admits_call(connection.peer.ip(), &function.live, requests, || events.backlog(&function.id)) {
-        return outcome.reject(Rejection::TooManyConnections);
-    }
-    if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {
-        return outcome.reject(Rejection::BodyTooLarge { limit: limits.body_bytes });
-    }
-    // Only bodies that are buffered for retries are accounted.
-    let client = (!function.spec.sync_calls.retry_delays.is_empty()).then(|| connection.client(&head.headers));
+    // Only bodies that are buffered for retries are accounted. Waiting for a retry would count as activity.
+    let has_retries = !function.spec.sync_calls.retry_delays.is_empty() && !is_passive;
+    let client = has_retries.then(|| connection.client(&head.headers));
     upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &function.spec.upgrade_protocols);
-    let outbound = Outbound::new(head, RequestBody::new(body, body_limits(limits)));
-    let now = Tick::of(outcome.started);
+    mount.announce(&mut head.headers);
+    let session = Session::extract(&function, &mut head.headers);
+    let kind = if is_passive { SlotUse::Passive } else { SlotUse::Synchronous };
+    let placement = Placement { kind, affinity: session.as_ref().map(|session| session.affinity) };
+    let mut outbound = Outbound::new(head, RequestBody::new(body, limits));
+    outbound.host = mount.preserved_host().cloned();
+    let (core, now, trace, called) =
+        (&connection.core, Tick::of(outcome.started), &mut outcome.trace, Arc::clone(&function));
     let forwarded = match client {
-        None => forward(&connection.core, function, outbound, now, &mut outcome.trace).await,
+        None => forward(core, called, outbound, placement, now, trace).await,
         // Boxed to keep the future of calls without retries small.
         Some(client) => {
-            let (core, trace) = (&connection.core, &mut outcome.trace);
-            Box::pin(retry::forward_with_retries(core, client, function, outbound, now, trace)).await
+            Box::pin(retry::forward_with_retries(core, client, called, outbound, placement, now, trace)).await
         }
     };
     match forwarded {
-        Ok(Forwarded { response, slot, cold_start, was_frozen }) => {
-            let timing = server_timing(cold_start.as_deref(), was_frozen, outcome.started);
-            let mut response = respond::relay(response, slot, outcome);
+        Ok(Forwarded { mut response, slot, cold_start, was_frozen }) => {
+            let headers = response.response.headers_mut();
+            headers::prepare_response(headers);
+            mount.relocate(headers, &placement.endpoint(&slot).url);
+            if let Some(session) = session {
+                session.bind(&function, slot.endpoint.tag, headers);
+            }
+            let timing = server_timing(cold_start.or(first_start).as_deref(), was_frozen, outcome.started);
             if let Some(timing) = timing.and_then(|timing| HeaderValue::try_from(timing).ok()) {
                 // Appended: the function may have sent a value of its own.
-                response.headers_mut().append(HeaderName::from_static("server-timing"), timing);
+                headers.append(HeaderName::from_static("server-timing"), timing);
             }
-            response
+            respond::relay(response, slot, outcome)
         }
         Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
-        Err(ForwardFailure::Unsent(_)) => outcome.reject(Rejection::ConnectFailed),
+        Err(ForwardFailure::Unsent(_)) => {
+            // The function may have gone to sleep meanwhile.
+            let view = gateway.table.view();
+            let answer = view.function(&function.id).filter(|_| is_passive).and_then(|now| no_wake::answer(now));
+            outcome.answer_or_reject(answer.unwrap_or(Err(Rejection::ConnectFailed)))
+        }
         Err(ForwardFailure::ClientGone) => outcome.abandon(),
     }
+}
+
+/// Checks the limits of a synchronous call that are known from its head, and returns those of its body.
+fn check_call(
+    connection: &Connection,
+    function: &Function,
+    head: &request::Parts,
+    body: &ClientBody,
+) -> Result<BodyLimits, Rejection> {
+    let Gateway { admission, events, limits, stats, .. } = &*connection.core.gateway;
+    let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+    if !admission.admits_call(connection.peer.ip(), &function.live, requests, || events.backlog(&function.id)) {
+        return Err(Rejection::TooManyConnections);
+    }
+    if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {
+        return Err(Rejection::BodyTooLarge { limit: limits.body_bytes });
+    }
+    // A gRPC stream may pause between messages for any time, like a WebSocket.
+    let is_grpc = function.spec.protocol == UpstreamProtocol::H2c
+        && head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let bytes_per_second = if is_grpc { 0 } else { limits.body_bytes_per_second };
+    Ok(BodyLimits { bytes_per_second, ..body_limits(limits) })
 }
 
 /// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.
@@ -283,13 +369,18 @@ fn server_timing(cold_start: Option<&ColdStart>, was_frozen: bool, started: Inst
     cold_start.map(ColdStart::server_timing).or_else(|| was_frozen.then(frozen))
 }
 
+/// Finds the function that [`FunctionCall::name`] names.
+fn find<'v>(view: &'v View, name: &str, is_by_host: bool) -> Option<&'v Arc<Function>> {
+    if is_by_host { view.route_host(name) } else { view.route(name) }
+}
+
 /// Finds the function and checks that the caller may call this path.
 async fn admit(
     connection: &Connection,
     call: &FunctionCall<'_>,
     head: &request::Parts,
 ) -> Result<Arc<Function>, Rejection> {
-    let function = connection.core.gateway.table.view().route(call.name).cloned();
+    let function = find(&connection.core.gateway.table.view(), call.name, call.is_by_host).cloned();
     let visibility = match &function {
         Some(function) => visibility::of_path(&function.spec, &call.path),
         None => Visibility::Private,
@@ -321,6 +412,7 @@ async fn forward<R: Offer>(
     core: &Core,
     mut function: Arc<Function>,
     mut request: R,
+    placement: Placement,
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
@@ -329,23 +421,22 @@ async fn forward<R: Offer>(
     let mut attempts = 0;
     let mut cold_start = None;
     loop {
+        if !function.is_serving && placement.kind == SlotUse::Passive {
+            return Err(ForwardFailure::Unsent(request));
+        }
         let waiting_max = limits.waiting_per_function;
         let timeout = limits.wake_timeout.unwrap_or(function.spec.sync_calls.http_timeout);
         let ready = wake::ready::<true>(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await?;
+        ready.record(gateway, trace);
         function = ready.function;
-        trace::ready(gateway, trace, ready.cold_start.as_deref());
-        if let Some(started) = ready.cold_start {
-            gateway.stats.started_cold(&started);
-            cold_start = Some(started);
-        }
-        let kind = SlotUse::Synchronous;
-        let slot = slot::acquire(&gateway.table, &function, kind, now, waiting_max, limits.slot_timeout).await?;
+        cold_start = ready.cold_start.or(cold_start);
+        let slot = placement.acquire(gateway, &function, now, attempts > 0, limits.slot_timeout).await?;
         if let Some(slot) = slot {
             let timeout = function.spec.sync_calls.http_timeout;
             let was_frozen =
                 function.spec.freeze_for.is_some() && function.live.freezing.is_frozen(&slot.endpoint.pod, now);
             trace::begin_attempt(trace, &slot, &mut request);
-            let sent = upstream::send(&core.pool, &slot.endpoint, request, timeout).await;
+            let sent = upstream::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
             trace::end_attempt(trace, &sent);
             match sent {
                 Ok(response) => {
@@ -373,16 +464,6 @@ async fn forward<R: Offer>(
         }
         let current = gateway.table.view().function(&function.id).cloned();
         function = current.ok_or(Rejection::FunctionRemoved)?;
-    }
-}
-
-/// Rejects what hyper accepts but two servers could interpret differently.
-fn well_formed(head: &request::Parts) -> Result<(), Rejection> {
-    let mut hosts = head.headers.get_all(header::HOST).iter();
-    match (hosts.next(), hosts.next()) {
-        (_, Some(_)) => Err(Rejection::BadRequest("more than one Host header")),
-        (None, None) if head.version == Version::HTTP_11 => Err(Rejection::BadRequest("no Host header")),
-        _ => Ok(()),
     }
 }
 

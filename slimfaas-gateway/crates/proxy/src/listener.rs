@@ -146,6 +146,8 @@ async fn accept(
     [wide, narrow]: [Rc<auto::Builder<StreamExecutor>>; 2],
     mut drain: drain::Watch,
 ) {
+    // Only the local mode identifies callers by the exact address that they connect to, which takes a system call.
+    let listening = listener.local_addr().ok().filter(|_| !core.gateway.pages.checks_all());
     loop {
         let accepted = tokio::select! {
             biased; // a drained core must not take another connection
@@ -154,7 +156,7 @@ async fn accept(
         };
         match accepted {
             Ok((stream, peer)) => {
-                let Ok(local) = stream.local_addr() else { continue };
+                let Some(local) = listening.or_else(|| stream.local_addr().ok()) else { continue };
                 let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
                 let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else { continue };
                 let connection = Connection::new(&core, &stream, peer, local, drain.clone(), activity, admitted);

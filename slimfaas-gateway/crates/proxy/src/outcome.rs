@@ -33,6 +33,8 @@ pub(crate) struct RequestOutcome {
     pub(crate) trace: Trace,
     pub(crate) status: u16,
     settled: bool,
+    /// The request does not count as activity of its function.
+    is_passive: bool,
 }
 
 /// The outcome of a response that the gateway streams itself. A client that disconnects from it is not a failure.
@@ -63,11 +65,11 @@ enum RequestEnd<'a> {
 
 impl RequestOutcome {
     /// Starts tracking a request. `parent` is the value of `traceparent`.
-    pub(crate) fn begin(
+    pub(crate) fn begin<'p>(
         connection: &Rc<Connection>,
         method: &Method,
         is_http2: bool,
-        path: &str,
+        path: impl Fn() -> &'p str,
         parent: Option<&HeaderValue>,
     ) -> Self {
         connection.core.gateway.stats.in_progress.fetch_add(1, Ordering::Relaxed);
@@ -76,18 +78,19 @@ impl RequestOutcome {
             connection.release_windows();
         }
         let started = clock::now();
-        let trace = trace::begin(connection, parent, path, started);
+        let trace = trace::begin(connection, parent, &path, started);
         let is_shown = trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
         Self {
             connection: Rc::clone(connection),
             function: None,
             method: method.clone(),
             is_http2,
-            path: is_shown.then(|| path.into()),
+            path: is_shown.then(|| path().into()),
             started,
             trace,
             status: CLIENT_GONE,
             settled: false,
+            is_passive: false,
         }
     }
 
@@ -95,6 +98,11 @@ impl RequestOutcome {
     pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
         self.connection.core.gateway.wake.called(function, Tick::of(self.started));
         self.function = Some(Arc::clone(function));
+    }
+
+    /// Marks the request as an authorized call that must let `function` sleep.
+    pub(crate) fn set_passive(&mut self, function: &Arc<Function>) {
+        (self.function, self.is_passive) = (Some(Arc::clone(function)), true);
     }
 
     pub(crate) fn drain(&self) -> drain::Watch {
@@ -141,7 +149,9 @@ impl RequestOutcome {
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
         stats.ended(&self.method, self.status, took);
         if let Some(function) = &self.function {
-            function.live.note_call(Tick::of(now));
+            if !self.is_passive {
+                function.live.note_call(Tick::of(now));
+            }
             function.live.statuses.count(self.status);
             function.live.durations.record(took);
             self.connection.count_call(function, self.status, Tick::of(now));

@@ -4,19 +4,16 @@
 //! `Origin` identifies pages of other sites. `Host` identifies pages whose domain was made to resolve to the gateway's
 //! address (DNS rebinding), which the browser treats as the same site.
 
-use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request;
-use slimfaas_config::{ClusterSource, Config, CorsOrigins};
+use slimfaas_config::{Config, CorsOrigins};
+use slimfaas_model::host::{Host, HostRules};
 
 /// Fetch metadata headers, which browsers send to `localhost` and over TLS even without `Origin`.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
-
-/// Domains that only contain a cluster's Services. The first one is not a public top-level domain.
-const SERVICE_DOMAINS: [&str; 2] = [".svc", ".svc.cluster.local"];
 
 /// The reason why a request has only the permissions of an arbitrary web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,10 +35,7 @@ pub enum Untrusted {
 /// The origins that the operator trusts, and the gateway's own host names.
 pub struct Pages {
     pub(crate) cors: CorsOrigins,
-    /// Allowed host names in lower case; `.example.com` includes all subdomains.
-    hosts: Vec<String>,
-    /// Namespace of the gateway's Service; `None` in local mode.
-    namespace: Option<String>,
+    hosts: HostRules,
     /// True once local mode has logged a rejection.
     pub(crate) has_reported: AtomicBool,
 }
@@ -49,18 +43,12 @@ pub struct Pages {
 impl Pages {
     /// Reads the allowed origins and hosts from the configuration.
     pub fn new(config: &Config) -> Self {
-        let is_local = config.cluster == ClusterSource::Local;
-        Self {
-            cors: config.cors.clone(),
-            hosts: config.allowed_hosts.clone(),
-            namespace: (!is_local).then(|| config.namespace.clone()),
-            has_reported: AtomicBool::new(false),
-        }
+        Self { cors: config.cors.clone(), hosts: config.host_rules(), has_reported: AtomicBool::new(false) }
     }
 
     /// Returns whether requests are checked even if they are for public functions.
     pub(crate) fn checks_all(&self) -> bool {
-        self.namespace.is_none()
+        self.hosts.namespace.is_none()
     }
 
     /// Returns whether the request comes from a page that is neither the gateway's own nor of a listed origin.
@@ -87,9 +75,27 @@ impl Pages {
         if !self.checks_all() {
             return Ok(());
         }
-        self.check_host(head)?;
-        let is_trusted = self.cors == CorsOrigins::Any || !self.is_foreign(head) && !is_embedded(&head.headers);
+        if host(head).is_some_and(|host| !self.is_served(host)) {
+            return Err(Untrusted::Host);
+        }
+        let is_trusted = self.cors == CorsOrigins::Any
+            || !self.is_foreign(head) && !is_embedded(&head.headers)
+            || self.is_from_local_function(head);
         if is_trusted { Ok(()) } else { Err(Untrusted::Origin) }
+    }
+
+    /// Returns the CORS policy for a request. In local mode, the pages of functions may use the gateway's own host.
+    pub(crate) fn cors_for(&self, head: &request::Parts) -> &CorsOrigins {
+        if self.checks_all() && self.is_from_local_function(head) { &CorsOrigins::Any } else { &self.cors }
+    }
+
+    /// Returns whether a page of a function sent the request. Each has a site of its own, on the gateway's port.
+    fn is_from_local_function(&self, head: &request::Parts) -> bool {
+        let page = head.headers.get(header::ORIGIN).or_else(|| head.headers.get(header::REFERER));
+        let authority = page.and_then(|url| url.to_str().ok()?.split_once("://")?.1.split('/').next());
+        authority.and_then(Host::parse).zip(host(head).and_then(Host::parse)).is_some_and(|(page, own)| {
+            page.port == own.port && (page.name == "localhost" || self.hosts.function_labels(&page.name).is_some())
+        })
     }
 
     /// Checks `Host`, which every browser sends, against DNS rebinding.
@@ -106,8 +112,10 @@ impl Pages {
 
     fn is_own(&self, origin: &HeaderValue, head: &request::Parts) -> bool {
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_scheme, rest)| rest);
-        let host = host(head);
-        host.is_some_and(|host| authority.is_some_and(|own| own.eq_ignore_ascii_case(host)) && self.is_known(host))
+        // Forms send the origin `null` if their page has `Referrer-Policy: no-referrer`.
+        let is_hidden = origin == "null" && head.headers.get(FETCH_SITE).is_some_and(|site| site == "same-origin");
+        let is_same = |host: &str| is_hidden || authority.is_some_and(|own| own.eq_ignore_ascii_case(host));
+        host(head).is_some_and(|host| is_same(host) && self.is_served(host))
     }
 
     fn is_listed(&self, origin: &HeaderValue) -> bool {
@@ -120,24 +128,17 @@ impl Pages {
 
     /// Returns whether only the operator or the cluster's DNS can decide what this name resolves to.
     fn is_known(&self, host: &str) -> bool {
-        let name = without_port(host).trim_end_matches('.').to_ascii_lowercase();
-        let address = name.trim_start_matches('[').trim_end_matches(']');
-        if let Ok(address) = address.parse::<IpAddr>() {
+        let Some(host) = Host::parse(host) else { return false };
+        match host.address() {
             // Browsers treat 0.0.0.0 as this machine, without marking the request as cross-site.
-            return !address.to_canonical().is_unspecified();
+            Some(address) => !address.to_canonical().is_unspecified(),
+            None => self.hosts.is_gateway(&host.name) || host.name.ends_with(".localhost"),
         }
-        let is_listed = |listed: &String| *listed == name || listed.starts_with('.') && name.ends_with(listed.as_str());
-        let is_service = |namespace: &String| {
-            let is_short = match name.split_once('.') {
-                None => !name.is_empty(),
-                Some((_service, rest)) => rest == namespace,
-            };
-            is_short || SERVICE_DOMAINS.iter().any(|domain| name.ends_with(domain))
-        };
-        name == "localhost"
-            || name.ends_with(".localhost")
-            || self.hosts.iter().any(is_listed)
-            || self.namespace.as_ref().is_some_and(is_service)
+    }
+
+    /// Returns whether the name is known, or belongs to functions.
+    fn is_served(&self, host: &str) -> bool {
+        self.is_known(host) || Host::parse(host).is_some_and(|host| self.hosts.function_labels(&host.name).is_some())
     }
 }
 
@@ -145,14 +146,6 @@ impl Pages {
 fn host(head: &request::Parts) -> Option<&str> {
     let named = head.headers.get(header::HOST).map(|host| host.to_str().unwrap_or("?"));
     named.or_else(|| head.uri.authority().map(|authority| authority.as_str()))
-}
-
-fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        // An IPv6 address has brackets here, so other colons precede a port.
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    }
 }
 
 /// Returns whether a page of another site loads this as an image, script or frame, for which browsers send no `Origin`.
@@ -168,13 +161,15 @@ mod tests {
 
     /// Returns the settings of a gateway in a cluster, in the namespace `functions`.
     fn cluster(cors: CorsOrigins) -> Pages {
-        let (hosts, namespace) = (vec!["gateway.corp".to_owned()], Some("functions".to_owned()));
-        Pages { cors, hosts, namespace, has_reported: AtomicBool::new(false) }
+        let (gateway_names, namespace) = (vec!["gateway.corp".to_owned()], Some("functions".to_owned()));
+        let hosts = HostRules { function_domains: vec!["apps.corp".to_owned()], gateway_names, namespace };
+        Pages { cors, hosts, has_reported: AtomicBool::new(false) }
     }
 
     fn local(cors: CorsOrigins) -> Pages {
-        let hosts = vec!["laptop".to_owned(), ".dev.example".to_owned()];
-        Pages { cors, hosts, namespace: None, has_reported: AtomicBool::new(false) }
+        let gateway_names = vec!["laptop".to_owned(), ".dev.example".to_owned()];
+        let hosts = HostRules { function_domains: vec!["localhost".to_owned()], gateway_names, namespace: None };
+        Pages { cors, hosts, has_reported: AtomicBool::new(false) }
     }
 
     fn listed(origins: &[&str]) -> CorsOrigins {
@@ -216,6 +211,7 @@ mod tests {
             ("127.0.0.1.evil.example", false, false),
             ("slimfaas.functions.svc.evil.example", false, false),
             ("evildev.example", false, false),
+            ("shop.apps.corp", false, false),
             ("", false, false),
         ] {
             assert_eq!((cluster.is_known(host), local.is_known(host)), (in_cluster, on_laptop), "{host:?}");
@@ -231,7 +227,10 @@ mod tests {
             (&[own, ("origin", "http://slimfaas.functions")], CorsOrigins::Any, true),
             (&[own, ("origin", "https://evil.example")], CorsOrigins::Any, true),
             (&[own, ("origin", "null")], CorsOrigins::Any, true),
+            (&[own, ("origin", "null"), ("sec-fetch-site", "same-origin")], CorsOrigins::Any, false),
             (&[own, ("origin", "")], CorsOrigins::Any, true),
+            (&[("host", "shop.apps.corp"), ("origin", "https://shop.apps.corp")], CorsOrigins::Any, false),
+            (&[("host", "shop.apps.corp"), ("origin", "https://blog.apps.corp")], CorsOrigins::Any, true),
             // The page's domain resolves to the gateway by now.
             (&[("host", "evil.example"), ("origin", "http://evil.example")], CorsOrigins::Any, true),
             (&[own, ("origin", "https://shop.example")], listed(&["https://shop.example"]), false),
@@ -275,6 +274,10 @@ mod tests {
             (&[own, embedded, ("sec-fetch-dest", "empty")], listed(&[]), foreign),
             (&[own, embedded, ("sec-fetch-dest", "document")], listed(&[]), Ok(())),
             (&[own, ("sec-fetch-site", "same-origin"), ("sec-fetch-dest", "image")], listed(&[]), Ok(())),
+            (&[own, embedded, ("origin", "http://shop.localhost:30021")], listed(&[]), Ok(())),
+            (&[own, embedded, ("referer", "http://shop.localhost:30021/a")], listed(&[]), Ok(())),
+            (&[own, embedded, ("origin", "http://shop.localhost:5173")], listed(&[]), foreign),
+            (&[own, embedded, ("origin", "http://192.0.2.1:30021")], listed(&[]), foreign),
             (&[("host", "evil.example")], listed(&[]), unknown),
             (&[("host", "evil.example"), ("origin", "http://evil.example")], CorsOrigins::Any, unknown),
         ] {

@@ -3,7 +3,6 @@
 use http::{HeaderValue, Response, header, response};
 
 use crate::body::{Body, ResponseBody};
-use crate::headers;
 use crate::outcome::RequestOutcome;
 use crate::rejection::Rejection;
 use crate::slot::Slot;
@@ -26,6 +25,14 @@ impl RequestOutcome {
         rejection.into_response()
     }
 
+    /// Ends the request with a response of the gateway itself, or with a rejection.
+    pub(crate) fn answer_or_reject(self, answer: Result<Response<Body>, Rejection>) -> Response<Body> {
+        match answer {
+            Ok(response) => self.answer(response),
+            Err(rejection) => self.reject(rejection),
+        }
+    }
+
     pub(crate) fn fail(self, failure: ForwardFailure) -> Response<Body> {
         match failure {
             ForwardFailure::Final(rejection) => self.reject(rejection),
@@ -39,10 +46,9 @@ impl RequestOutcome {
     }
 }
 
-/// Builds the client's response. The slot and the outcome live until the body has been relayed.
+/// Builds the client's response from one with rewritten headers. The slot and the outcome live until the body has been relayed.
 pub(crate) fn relay(response: UpstreamResponse, slot: Slot, mut outcome: RequestOutcome) -> Response<Body> {
-    let (mut head, ()) = response.response.into_parts();
-    headers::prepare_response(&mut head.headers);
+    let (head, ()) = response.response.into_parts();
     outcome.set_status(head.status);
     match response.body {
         UpstreamBody::Tunnel(tunnel) => open_tunnel(tunnel, head, slot, outcome),

@@ -16,6 +16,7 @@ use crate::rejection::Side;
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Outbound};
 use crate::wake::WaitingRequest;
+use crate::web::affinity::Placement;
 use crate::{Core, Forwarded, forward};
 
 /// Largest body that is buffered for retries.
@@ -30,14 +31,15 @@ pub(crate) async fn forward_with_retries(
     client: IpAddr,
     function: Arc<Function>,
     mut outbound: Box<Outbound>,
+    placement: Placement,
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded, ForwardFailure> {
     if outbound.wants_upgrade() {
-        return forward(core, function, outbound, now, trace).await;
+        return forward(core, function, outbound, placement, now, trace).await;
     }
     if !outbound.has_body() {
-        return attempts(core, function, outbound, now, trace).await;
+        return attempts(core, function, outbound, placement, now, trace).await;
     }
     let purpose = Purpose::Call(function.id.clone());
     let mut buffer = core.gateway.body_memory.buffer(client, purpose).await?;
@@ -47,9 +49,9 @@ pub(crate) async fn forward_with_retries(
         let is_whole = outbound.buffer_body(BUFFERED_BYTES_MAX, &mut buffer).await?;
         arrival.keep();
         if is_whole {
-            attempts(core, function, outbound, now, trace).await
+            attempts(core, function, outbound, placement, now, trace).await
         } else {
-            forward(core, function, outbound, now, trace).await
+            forward(core, function, outbound, placement, now, trace).await
         }
     });
     arrival.unless_revoked(forwarding).await?
@@ -59,13 +61,14 @@ async fn attempts(
     core: &Core,
     function: Arc<Function>,
     outbound: Box<Outbound>,
+    placement: Placement,
     now: Tick,
     trace: &mut Trace,
 ) -> Result<Forwarded, ForwardFailure> {
     let policy = function.spec.sync_calls.clone();
     for delay in &policy.retry_delays {
         let attempt = outbound.again();
-        let result = forward(core, Arc::clone(&function), attempt, now, trace).await;
+        let result = forward(core, Arc::clone(&function), attempt, placement, now, trace).await;
         let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else { return result };
         // The function chooses the delay, during which the call holds a client's connection.
         let waiting_max = core.gateway.limits.waiting_per_function;
@@ -75,7 +78,7 @@ async fn attempts(
         core.gateway.stats.retries.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(delay).await;
     }
-    forward(core, function, outbound, now, trace).await
+    forward(core, function, outbound, placement, now, trace).await
 }
 
 /// Returns the delay before the next attempt, which is at least the policy's `delay`; `None` if `result` is final.

@@ -1,12 +1,13 @@
-//! Maps method and path to the routes that involve a function. Pure.
+//! Maps host, method and path to the routes that involve a function. Pure.
 
-use http::Method;
 use http::uri::PathAndQuery;
+use http::{Method, Version, header, request};
+use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
 
 use crate::rejection::Rejection;
 
-/// Methods that a function may be called with.
+/// Methods that a function may be called with below a prefix. On its own host, only `CONNECT` is rejected.
 pub(crate) const FUNCTION_METHODS: &str = "GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS";
 
 /// Path prefix of synchronous calls.
@@ -28,11 +29,13 @@ pub enum Route<'a> {
     Own,
 }
 
-/// A call of `/function/{name}{path}{?query}`, or the same below `/async-function`.
+/// A call of `/function/{name}{path}{?query}`, the same below `/async-function`, or any request for a function's host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FunctionCall<'a> {
-    /// The function, as `name` or `name.namespace`.
+    /// The function, as `name` or `name.namespace`, or its host name.
     pub name: &'a str,
+    /// `name` is a host name.
+    pub is_by_host: bool,
     /// The path that the function receives, without the query.
     pub path: RequestPath<'a>,
     /// Byte offset of `path` in the request's path.
@@ -65,17 +68,53 @@ pub struct EventCall<'a> {
 /// allowed for one function could reach another one.
 const ROOT_SEGMENTS: usize = 2;
 
-/// Finds the route of a request. Routes are case sensitive and not percent-decoded.
+/// Returns the normalized host name of a request, if it belongs to functions. `X-Forwarded-Host` has no effect.
+///
+/// # Errors
+///
+/// Rejects a missing or malformed host, and hosts that two servers could interpret differently.
+pub fn function_host(head: &request::Parts, rules: &HostRules) -> Result<Option<String>, Rejection> {
+    const MALFORMED: Rejection = Rejection::BadRequest("the host is malformed: send a name or an address, and a port");
+    let mut headers = head.headers.get_all(header::HOST).iter();
+    let named = match (headers.next(), headers.next()) {
+        (_, Some(_)) => return Err(Rejection::BadRequest("more than one Host header")),
+        (None, None) if head.version == Version::HTTP_11 => return Err(Rejection::BadRequest("no Host header")),
+        (value, None) => value.map(|value| value.to_str().ok().and_then(Host::parse).ok_or(MALFORMED)).transpose()?,
+    };
+    let target = head.uri.authority().map(|authority| Host::parse(authority.as_str()).ok_or(MALFORMED)).transpose()?;
+    let is_functions = |host: &Host<'_>| rules.function_labels(&host.name).is_some();
+    // Among the gateway's own names the target outranks `Host` (RFC 9112 §3.2.2), since both lead to the same routes.
+    if let (Some(named), Some(target)) = (&named, &target)
+        && named.name != target.name
+        && (is_functions(named) || is_functions(target))
+    {
+        return Err(Rejection::BadRequest("the Host header and the request's target name different hosts"));
+    }
+    Ok(target.or(named).filter(is_functions).map(|host| host.name.into_owned()))
+}
+
+/// Returns whether a `..` in a path that is not plain could leave the function, or the base path of its URL.
+pub(crate) fn leaves_function(path: &str, is_by_host: bool) -> bool {
+    path::climbs_above(if is_by_host { 0 } else { ROOT_SEGMENTS }, path)
+}
+
+/// Finds the route of a request, given the result of [`function_host`]. Routes are case sensitive and not
+/// percent-decoded.
 ///
 /// # Errors
 ///
 /// Rejects incomplete paths, paths whose `..` leaves the function, and methods that the route does not support.
-pub fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Result<Route<'a>, Rejection> {
+pub fn route<'a>(method: &Method, host: Option<&'a str>, target: &'a PathAndQuery) -> Result<Route<'a>, Rejection> {
     let path = target.path();
     // Most paths are plain, and so are all their parts: one scan is enough.
     let is_plain = path::is_plain(path);
-    if !is_plain && path::climbs_above(ROOT_SEGMENTS, path) {
+    if !is_plain && leaves_function(path, host.is_some()) {
         return Err(Rejection::NotFound);
+    }
+    if let Some(name) = host {
+        check_host_call(method, path)?;
+        let path = if is_plain { RequestPath::plain(path) } else { RequestPath::new(path) };
+        return Ok(Route::Function(FunctionCall { name, is_by_host: true, path, path_offset: 0 }));
     }
     if let Some(rest) = path.strip_prefix(FUNCTION_PREFIX) {
         return function_call(method, path, rest, is_plain).map(Route::Function);
@@ -92,7 +131,7 @@ pub fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Result<Route<'a>,
         return allow(method, "POST").map(|()| Route::Callback(Callback { name, id, status }));
     }
     if let Some(rest) = path.strip_prefix("/publish-event/") {
-        let FunctionCall { name, path, path_offset } = function_call(method, path, rest, is_plain)?;
+        let FunctionCall { name, path, path_offset, .. } = function_call(method, path, rest, is_plain)?;
         return Ok(Route::Event(EventCall { event: Some(name), path, path_offset }));
     }
     if path == "/events" {
@@ -124,7 +163,15 @@ pub(crate) fn function_call<'a>(
     let path_offset = path.len() - inner.len();
     let inner = if inner.is_empty() { "/" } else { inner };
     let path = if is_plain { RequestPath::plain(inner) } else { RequestPath::new(inner) };
-    Ok(FunctionCall { name, path, path_offset })
+    Ok(FunctionCall { name, is_by_host: false, path, path_offset })
+}
+
+/// Rejects the requests for a function's host that have no path: `CONNECT` and `OPTIONS *`.
+pub(crate) fn check_host_call(method: &Method, path: &str) -> Result<(), Rejection> {
+    if *method == Method::CONNECT {
+        return Err(Rejection::MethodNotAllowed { allow: FUNCTION_METHODS });
+    }
+    if path.starts_with('/') { Ok(()) } else { Err(Rejection::NotFound) }
 }
 
 /// Checks `method` against a list such as `GET, HEAD`.

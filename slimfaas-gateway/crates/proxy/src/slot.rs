@@ -1,7 +1,7 @@
 //! Slots: permission to have one request in flight, for a function and for one of its endpoints.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
@@ -21,11 +21,18 @@ pub enum SlotUse {
     Synchronous,
     /// The delivery of a queued request.
     Asynchronous,
+    /// A synchronous call that neither wakes the function nor counts as its activity.
+    Passive,
 }
 
 impl SlotUse {
-    fn needs_permit(self, function: &Function) -> bool {
+    pub(crate) fn needs_permit(self, function: &Function) -> bool {
         function.spec.concurrency.includes_synchronous || self == Self::Asynchronous && function.is_limited()
+    }
+
+    /// Returns the function's counter of such requests.
+    fn counter(self, live: &Live) -> &AtomicU32 {
+        if self == Self::Passive { &live.passive } else { &live.in_flight }
     }
 }
 
@@ -39,6 +46,7 @@ pub struct Slot {
     /// The function scales by demand.
     is_measured: bool,
     has_permits: bool,
+    kind: SlotUse,
 }
 
 impl Drop for Slot {
@@ -47,7 +55,7 @@ impl Drop for Slot {
             self.live.work.end();
         }
         self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
-        self.live.in_flight.fetch_sub(1, Ordering::SeqCst);
+        self.kind.counter(&self.live).fetch_sub(1, Ordering::SeqCst);
         if self.has_permits {
             self.endpoint.permits.used.fetch_sub(1, Ordering::SeqCst);
             self.live.permits.used.fetch_sub(1, Ordering::SeqCst);
@@ -73,15 +81,16 @@ pub(crate) async fn acquire_at(
     table: &Table,
     id: &FunctionId,
     endpoint: &Arc<Endpoint>,
+    kind: SlotUse,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
     let take_now = || match table.view().function(id) {
-        Some(function) => Ok(take(table, function, SlotUse::Synchronous.needs_permit(function), Some(endpoint))),
+        Some(function) => Ok(take(table, function, kind, kind.needs_permit(function), Some(endpoint))),
         None => Err(Rejection::FunctionRemoved),
     };
     let queued = async {
         let Some(function) = table.view().function(id).cloned() else { return Err(Rejection::FunctionRemoved) };
-        if !SlotUse::Synchronous.needs_permit(&function) || function.live.slot_queue.is_empty() {
+        if !kind.needs_permit(&function) || function.live.slot_queue.is_empty() {
             match take_now()? {
                 Ok(slot) => return Ok(Some(slot)),
                 Err(NoSlot::Gone) => return Ok(None),
@@ -126,7 +135,7 @@ pub async fn acquire(
 ) -> Result<Option<Slot>, Rejection> {
     let is_limited = kind.needs_permit(function);
     if !is_limited || function.live.slot_queue.is_empty() {
-        match take(table, function, is_limited, least_loaded(function, is_limited, now)) {
+        match take(table, function, kind, is_limited, least_loaded(function, is_limited, now)) {
             Ok(slot) => return Ok(Some(slot)),
             // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
@@ -142,7 +151,7 @@ pub async fn acquire(
             let view = table.view();
             let Some(current) = view.function(&function.id) else { return Err(Rejection::FunctionRemoved) };
             let is_limited = kind.needs_permit(current);
-            match take(table, current, is_limited, least_loaded(current, is_limited, now)) {
+            match take(table, current, kind, is_limited, least_loaded(current, is_limited, now)) {
                 Ok(mut slot) => {
                     slot.was_queued = true;
                     return Ok(Some(slot));
@@ -159,6 +168,7 @@ pub async fn acquire(
 fn take(
     table: &Table,
     function: &Function,
+    kind: SlotUse,
     is_limited: bool,
     endpoint: Option<&Arc<Endpoint>>,
 ) -> Result<Slot, NoSlot> {
@@ -167,13 +177,13 @@ fn take(
         take_permits(table, function, endpoint)?;
     }
     let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
-    live.in_flight.fetch_add(1, Ordering::SeqCst);
+    kind.counter(&live).fetch_add(1, Ordering::SeqCst);
     endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
-    let is_measured = function.spec.scales_by_demand().is_some();
+    let is_measured = function.spec.scales_by_demand().is_some() && kind != SlotUse::Passive;
     if is_measured {
         live.work.begin();
     }
-    let slot = Slot { endpoint, was_queued: false, live, is_measured, has_permits: is_limited };
+    let slot = Slot { endpoint, was_queued: false, live, is_measured, has_permits: is_limited, kind };
     // After raising the counter: clusters retire an endpoint first and read its counter then.
     if slot.endpoint.is_retired() { Err(NoSlot::Gone) } else { Ok(slot) }
 }

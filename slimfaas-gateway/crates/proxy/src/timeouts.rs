@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use hyper::rt::{Read, ReadBuf, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::net::{TcpStream, socket_options};
+use slimfaas_runtime::net::{self, TcpStream, socket_options};
 use tokio::io::AsyncRead as _;
 use tokio::time::Sleep;
 
@@ -101,7 +101,8 @@ impl ConnectionActivity {
         })
     }
 
-    fn received(&self) {
+    /// Starts the timeout for a head, if the connection was idle.
+    pub(crate) fn received(&self) {
         if self.phase.load(Ordering::Relaxed) & 3 == IDLE {
             self.enter(Tick::of(clock::now()), HEAD);
         }
@@ -236,7 +237,6 @@ impl ClientStream {
             self.is_begun = true;
             self.is_over = is_not_http(&input[..input.len().min(PREFACE_BYTES)]);
         }
-        self.activity.received();
         Poll::Ready(Ok(input))
     }
 
@@ -286,6 +286,11 @@ impl ClientStream {
             }
         }
         Poll::Pending
+    }
+
+    /// Queues the last bytes before a shutdown, as far as the socket takes them at once, and removes those.
+    pub(crate) fn queue_last(&self, output: &mut BytesMut) {
+        output.advance(net::queue_last(self.stream.inner(), output));
     }
 
     /// Checks after each write whether the client is too slow. The connection's timer wakes the task for it.
@@ -394,8 +399,8 @@ const PREFACE_BYTES: usize = 256;
 fn is_not_http(first: &[u8]) -> bool {
     let Some(end) = first.iter().position(|byte| *byte == b'\n') else { return false };
     let line = first[..end].strip_suffix(b"\r").unwrap_or(&first[..end]);
-    let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-    matches!(words[..], [_, _, version] if !version.get(..4).is_some_and(|name| name.eq_ignore_ascii_case(b"HTTP")))
+    let mut words = line.split(|byte| *byte == b' ').skip(2);
+    matches!((words.next(), words.next()), (Some(version), None) if !version.get(..4).is_some_and(|name| name.eq_ignore_ascii_case(b"HTTP")))
 }
 
 /// Maximum time for discarding data that a client still sends after the response.

@@ -27,10 +27,15 @@ pub(crate) type Trace = Option<Box<RequestTrace>>;
 pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
 
 /// Starts the trace of a request. `parent` is the value of `traceparent`.
-pub(crate) fn begin(connection: &Connection, parent: Option<&HeaderValue>, path: &str, started: Instant) -> Trace {
+pub(crate) fn begin<'p>(
+    connection: &Connection,
+    parent: Option<&HeaderValue>,
+    path: impl Fn() -> &'p str,
+    started: Instant,
+) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
     let is_inside = || !connection.is_proxied(false) && connection.known_caller().is_some_and(|it| !it.is_external());
-    tracer.begin(parent, path, started, is_inside)
+    tracer.begin(parent, path(), started, is_inside)
 }
 
 /// Records that a replica is ready, and the cold start if the request waited for one.

@@ -16,12 +16,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 pub use h1::ResponseFault;
 use h1::{H1Failure, H1Request, H1Upload};
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
 use hyper::body::Body as HttpBody;
 use hyper::ext::ReasonPhrase;
 use message::{Malformed, ResponseHead, write_header};
 pub(crate) use pool::{Pool, PoolLimits};
 use response::FunctionBody;
+use slimfaas_model::host::Host;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_table::view::Endpoint;
 use upgrade::Tunnel;
@@ -52,6 +53,8 @@ pub(crate) struct Outbound {
     inner: Option<Uri>,
     /// The target comes from a redirect, and already includes the endpoint's base path.
     is_redirected: bool,
+    /// The host to ask for; `None` asks for the endpoint's address.
+    pub(crate) host: Option<HeaderValue>,
 }
 
 /// The reason why a request got no response.
@@ -178,7 +181,7 @@ impl H1Request for Outbound {
         let headers = &self.head.headers;
         let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| message::parse_length(value.as_bytes()));
         let length = if self.body.is_end_stream() { Some(0) } else { declared.or(self.body.size_hint().exact()) };
-        let head = write_request(&self.head, &endpoint.authority, length);
+        let head = write_request(&self.head, self.host.as_ref().unwrap_or(&endpoint.authority), length);
         if length == Some(0) {
             return H1Upload::whole(head, Bytes::new());
         }
@@ -193,7 +196,7 @@ impl H1Request for Outbound {
         }
     }
 
-    fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Response<()>, Malformed> {
+    fn read(&self, head: &ResponseHead<'_, '_>, _endpoint: &Endpoint) -> Result<Response<()>, Malformed> {
         let mut response = Response::new(());
         *response.status_mut() = head.status;
         *response.headers_mut() = message::header_map(head)?;
@@ -255,7 +258,17 @@ fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
 impl Outbound {
     /// Creates a request, boxed because it is moved through several futures that would each reserve space for it.
     pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
-        Box::new(Self { head, body, inner: None, is_redirected: false })
+        Box::new(Self { head, body, inner: None, is_redirected: false, host: None })
+    }
+
+    /// Asks for the host that the caller of a queued request or an event has named.
+    pub(crate) fn restore_host(&mut self) {
+        let is_valid = |host: &&HeaderValue| host.to_str().ok().and_then(Host::parse).is_some() && !host.is_empty();
+        self.host = self.head.headers.get(headers::X_FORWARDED_HOST).filter(is_valid).cloned();
+    }
+
+    pub(crate) fn headers_mut(&mut self) -> &mut HeaderMap {
+        &mut self.head.headers
     }
 
     pub(crate) fn head(&self) -> &request::Parts {
@@ -277,7 +290,8 @@ impl Outbound {
 
     /// Copies a request that is buffered or repeatable.
     pub(crate) fn again(&self) -> Box<Self> {
-        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner: self.inner.clone(), ..*self })
+        let (inner, host) = (self.inner.clone(), self.host.clone());
+        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner, host, ..*self })
     }
 
     /// Copies the request like `again`, for a `target` that includes the endpoint's base path.
@@ -288,15 +302,16 @@ impl Outbound {
         copy
     }
 
-    /// The request for hyper, and what `from_request` needs if hyper returns it.
-    fn into_request(self: Box<Self>) -> (Request<RequestBody>, Option<Uri>) {
-        (Request::from_parts(self.head, self.body), self.inner)
+    /// Moves the head and the body into a request for hyper.
+    fn take_request(&mut self) -> Request<RequestBody> {
+        let head = std::mem::replace(&mut self.head, Request::new(()).into_parts().0);
+        Request::from_parts(head, std::mem::replace(&mut self.body, RequestBody::of(Bytes::new())))
     }
 
-    /// Rebuilds a request that hyper returned unsent.
-    fn from_request(request: Request<RequestBody>, inner: Option<Uri>) -> Box<Self> {
+    /// Takes back a request that hyper returned unsent.
+    fn put_back(&mut self, request: Request<RequestBody>) {
         let (head, body) = request.into_parts();
-        Box::new(Self { head, body: body.without_note(), inner, is_redirected: false })
+        (self.head, self.body) = (head, body.without_note());
     }
 }
 

@@ -10,7 +10,9 @@ use slimfaas_table::start::{ColdStart, StartReceipt};
 use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
 
+use crate::Gateway;
 use crate::rejection::Rejection;
+use crate::trace::{self, Trace};
 
 /// Counts a waiting request until dropped.
 pub(crate) struct WaitingRequest<'a>(&'a AtomicU32);
@@ -36,6 +38,16 @@ pub(crate) struct Ready {
     pub(crate) function: Arc<Function>,
     /// The cold start, if the request had to wait. Boxed to keep the future of other calls small.
     pub(crate) cold_start: Option<Box<ColdStart>>,
+}
+
+impl Ready {
+    /// Records the wait in the request's trace and in the metrics.
+    pub(crate) fn record(&self, gateway: &Gateway, trace: &mut Trace) {
+        trace::ready(gateway, trace, self.cold_start.as_deref());
+        if let Some(started) = &self.cold_start {
+            gateway.stats.started_cold(started);
+        }
+    }
 }
 
 /// Returns the function once it is serving; wakes it and waits up to `after` if necessary.

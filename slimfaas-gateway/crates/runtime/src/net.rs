@@ -168,6 +168,12 @@ pub async fn drive<T, E: From<hyper::Error>>(
     }
 }
 
+/// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a packet with the FIN of
+/// the shutdown that must follow. Returns how many were queued; a write of the rest reports any error.
+pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {
+    socket2::SockRef::from(stream).send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL).unwrap_or(0)
+}
+
 /// Limits the kernel's queues of a stream, in bytes, so that urgent data does not wait behind more than that.
 ///
 /// # Errors

@@ -573,6 +573,7 @@ mod tests {
             let report = self.reports.entry(function).or_insert_with(|| FunctionReport {
                 id: id(function),
                 kind: WorkloadKind::Deployment,
+                created: 0,
                 spec: Arc::default(),
                 problems: Arc::default(),
                 image: None,

@@ -87,6 +87,7 @@ impl MemoryCluster {
         self.table.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::clone(spec),
             problems: Arc::new([]),
             image: None,

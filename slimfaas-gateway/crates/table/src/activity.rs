@@ -16,7 +16,7 @@ use crate::edges::Callers;
 use crate::freezing::Freezing;
 use crate::permits::{PermitLedger, Permits};
 use crate::protection::Protection;
-use crate::start::{LastStart, StartTrace};
+use crate::start::{LastStart, StartProgress, StartTrace};
 use crate::work::WorkCounter;
 
 /// Queued requests of one function by their state; only the queue worker changes them.
@@ -36,6 +36,8 @@ pub struct Live {
     last_call: AtomicU64,
     /// Requests that hold a slot of this gateway; only the proxy changes it.
     pub in_flight: AtomicU32,
+    /// Requests in flight that do not count as activity, and so are not in `in_flight`; only the proxy changes it.
+    pub passive: AtomicU32,
     /// Requests that wait on this gateway for an endpoint or a slot; only the proxy changes it.
     pub waiting: AtomicU32,
     /// This gateway's permits under the per-function concurrency limit.
@@ -84,6 +86,8 @@ pub struct Live {
     pub cold_starts: Durations,
     /// Phases of the current or latest cold start.
     pub start: StartTrace,
+    /// Durations of the current and the previous start, whether or not a request waits for them.
+    pub start_progress: Mutex<StartProgress>,
     /// Timing of the latest cold start that a request waited for.
     pub last_start: LastStart,
     /// Freezing decision and freezer states of the pods.
@@ -166,6 +170,7 @@ impl Live {
     /// Sets whether the function is known to be unable to start, and notifies waiting requests of a change.
     pub fn set_broken(&self, is_broken: bool) {
         if self.is_broken.swap(is_broken, Ordering::SeqCst) != is_broken {
+            self.start_progress.lock().has_failed |= is_broken;
             self.changed.notify_waiters();
         }
     }

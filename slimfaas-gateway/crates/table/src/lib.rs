@@ -5,7 +5,7 @@
 //!
 //! Read [`Table`] first, then:
 //!
-//! - [`view`] and [`pod`]: the immutable state that readers see;
+//! - [`view`] and [`pod`]: the immutable state that readers see, and `hosts`, which assigns host names in it;
 //! - [`activity`], [`edges`] and [`start`]: the counters that outlive views;
 //! - [`agents`] and [`protection`]: the reports of node agents, and denied callers;
 //! - [`permits`] and [`deliveries`]: concurrency limits;
@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod deliveries;
 pub mod edges;
 mod freezing;
+mod hosts;
 pub mod permits;
 pub mod pod;
 pub mod probe;
@@ -43,6 +44,7 @@ use slimfaas_ebpf::contract::NameDigest;
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_runtime::clock::{self, Instant, Tick};
@@ -50,6 +52,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::activity::Live;
 use crate::agents::NodeAgents;
+use crate::hosts::{HostAssignment, HostClaim};
 use crate::permits::Gateways;
 use crate::pod::Pod;
 use crate::start::StartPhase;
@@ -66,6 +69,8 @@ pub struct FunctionReport {
     pub id: FunctionId,
     /// Kind of the function's workload.
     pub kind: WorkloadKind,
+    /// Creation time of the workload in Unix seconds, or any rank by age. The oldest one gets a contested host name.
+    pub created: i64,
     /// Configuration parsed from the annotations.
     pub spec: Arc<FunctionSpec>,
     /// Configuration errors to show in the status.
@@ -127,6 +132,8 @@ struct Entries {
     /// Pairs of a caller and a function that are counted.
     pairs: Arc<AtomicU32>,
     allocation: Allocation,
+    /// The functions that list host names.
+    claimants: BTreeSet<FunctionId>,
 }
 
 struct Entry {
@@ -135,16 +142,23 @@ struct Entry {
     endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
     /// See [`Table::hold_requests`].
     holds_requests: bool,
+    /// The names of `SlimFaas/Hosts` that the function did not get.
+    host_problems: Vec<Problem>,
 }
 
 impl Table {
     /// Creates an empty table. Functions in `own_namespace` are routed without a namespace suffix.
     pub fn new(own_namespace: &str) -> Arc<Self> {
-        let (functions, changed, pairs) = Default::default();
+        Self::with_hosts(own_namespace, HostRules::default())
+    }
+
+    /// Creates an empty table whose functions have host names.
+    pub fn with_hosts(own_namespace: &str, host_rules: HostRules) -> Arc<Self> {
+        let (functions, changed, pairs, claimants) = Default::default();
         Arc::new(Self {
             agents: NodeAgents::default(),
-            entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole() }),
-            view: ArcSwap::from_pointee(View::new(own_namespace)),
+            entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole(), claimants }),
+            view: ArcSwap::from_pointee(View::new(own_namespace, host_rules)),
             generation: watch::Sender::new(0),
             first_call: Arc::default(),
             shares_limits: AtomicBool::new(false),
@@ -235,9 +249,13 @@ impl Table {
         Arc::clone(&self.first_call)
     }
 
-    /// Inserts or replaces one function.
+    /// Inserts or replaces one function, and logs the host names that are refused because of it.
     pub fn put(&self, report: FunctionReport) {
-        self.update(vec![report], &[]);
+        for function in self.update(vec![report], &[]) {
+            for problem in self.host_problems(&function) {
+                tracing::warn!(%function, key = problem.key, "{}", problem.message);
+            }
+        }
     }
 
     /// Removes a function. Running requests finish; waiting ones are notified.
@@ -245,29 +263,42 @@ impl Table {
         self.update(Vec::new(), std::slice::from_ref(id));
     }
 
-    /// Inserts or replaces some functions and then removes others, in one new view.
-    pub fn update(&self, reports: Vec<FunctionReport>, removed: &[FunctionId]) {
+    /// Inserts or replaces some functions and then removes others, in one new view. Returns the functions whose
+    /// [`Self::host_problems`] have changed.
+    pub fn update(&self, reports: Vec<FunctionReport>, removed: &[FunctionId]) -> Vec<FunctionId> {
         let entries = &mut *self.entries.lock();
         let pairs = Arc::clone(&entries.pairs);
         let (mut changed, mut retired) = (Vec::new(), Vec::new());
+        let mut affects_hosts = !removed.is_empty();
         for report in reports {
             let entry = match entries.functions.entry(report.id.clone()) {
                 btree_map::Entry::Occupied(known) if known.get().report == report => continue,
                 btree_map::Entry::Occupied(known) => {
                     let known = known.into_mut();
+                    affects_hosts |= known.report.host_claim() != report.host_claim();
                     known.report = report;
                     known
                 }
                 btree_map::Entry::Vacant(vacant) => {
+                    affects_hosts = true;
                     let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
-                    vacant.insert(Entry { report, live, endpoints: HashMap::new(), holds_requests: false })
+                    let (endpoints, host_problems) = Default::default();
+                    vacant.insert(Entry { report, live, endpoints, holds_requests: false, host_problems })
                 }
             };
+            if !entry.report.spec.web.hosts.is_empty() {
+                entries.claimants.insert(entry.report.id.clone());
+            }
             let function = entry.build_function(&mut retired);
             entries.allocation.apply(&function);
             changed.push(Arc::new(function));
         }
-        self.publish(entries, changed, retired, removed);
+        self.publish(entries, changed, retired, removed, affects_hosts)
+    }
+
+    /// Returns why a function did not get names of its `SlimFaas/Hosts`. Its problems in the view include these.
+    pub fn host_problems(&self, id: &FunctionId) -> Vec<Problem> {
+        self.entries.lock().functions.get(id).map(|entry| entry.host_problems.clone()).unwrap_or_default()
     }
 
     /// Sets whether the requests of a function wait even if it has endpoints, because a dependency is not ready.
@@ -277,20 +308,30 @@ impl Table {
         entry.holds_requests = holds;
         let mut retired = Vec::new();
         let function = Arc::new(entry.build_function(&mut retired));
-        self.publish(entries, vec![function], retired, &[]);
+        self.publish(entries, vec![function], retired, &[], false);
     }
 
-    /// Stores a view with `changed` and without `removed`, and notifies readers.
+    /// Stores a view with `changed` and without `removed`, and notifies readers. Returns the functions whose host
+    /// problems have changed.
     fn publish(
         &self,
         entries: &mut Entries,
-        changed: Vec<Arc<Function>>,
+        mut changed: Vec<Arc<Function>>,
         mut retired: Vec<Arc<Endpoint>>,
         removed: &[FunctionId],
-    ) {
+        affects_hosts: bool,
+    ) -> Vec<FunctionId> {
         let gone: Vec<Entry> = removed.iter().filter_map(|id| entries.functions.remove(id)).collect();
         if changed.is_empty() && gone.is_empty() {
-            return;
+            return Vec::new();
+        }
+        let mut view = self.view.load().with(changed.clone(), removed);
+        let mut contested = Vec::new();
+        if affects_hosts && !entries.claimants.is_empty() {
+            let rebuilt = entries.assign_hosts(&mut view, &mut retired);
+            contested.extend(rebuilt.iter().map(|function| function.id.clone()));
+            view = view.with(rebuilt.clone(), &[]);
+            changed.extend(rebuilt);
         }
         retired.extend(gone.iter().flat_map(|entry| entry.endpoints.values().cloned()));
         let lives = changed.iter().map(|function| &function.live).chain(gone.iter().map(|entry| &entry.live));
@@ -299,11 +340,12 @@ impl Table {
         entries.changed.extend(ids.cloned().collect::<Vec<_>>());
         let surplus = entries.changed.len().saturating_sub(CHANGES_KEPT);
         entries.changed.drain(..surplus);
-        self.view.store(Arc::new(self.view.load().with(changed, removed)));
+        self.view.store(Arc::new(view));
         // After the store: a request that finds an endpoint retired finds a view without it.
         retired.iter().for_each(|endpoint| endpoint.retire());
         self.generation.send_modify(|generation| *generation += lives.len() as u64);
         lives.iter().for_each(|live| live.wake_waiters());
+        contested
     }
 
     /// Records that a function's cold start has reached a phase.
@@ -311,6 +353,33 @@ impl Table {
         if let Some(function) = self.view().function(id).filter(|function| function.endpoints.is_empty()) {
             function.live.start.reach(phase, at);
         }
+    }
+}
+
+impl FunctionReport {
+    fn host_claim(&self) -> HostClaim<'_> {
+        HostClaim { created: self.created, function: &self.id, hosts: &self.spec.web.hosts }
+    }
+}
+
+impl Entries {
+    /// Assigns the listed host names in `view`, and rebuilds the functions whose problems change.
+    fn assign_hosts(&mut self, view: &mut View, retired: &mut Vec<Arc<Endpoint>>) -> Vec<Arc<Function>> {
+        let claims = self.claimants.iter().filter_map(|id| Some(self.functions.get(id)?.report.host_claim()));
+        let named = |labels: &str| view.find_by_labels(labels).map(|function| function.id.clone());
+        let HostAssignment { owners, mut problems } = hosts::assign(view.host_rules(), claims.collect(), named);
+        view.host_owners = Arc::new(owners);
+        let mut rebuilt = Vec::new();
+        self.claimants.retain(|id| {
+            let Some(entry) = self.functions.get_mut(id) else { return false };
+            let problems = problems.remove(id).unwrap_or_default();
+            if entry.host_problems != problems {
+                entry.host_problems = problems;
+                rebuilt.push(Arc::new(entry.build_function(retired)));
+            }
+            !entry.report.spec.web.hosts.is_empty()
+        });
+        rebuilt
     }
 }
 
@@ -354,13 +423,17 @@ impl Entry {
         if self.report.replicas_requested > 0 || !self.report.pods.is_empty() {
             self.live.note_replicas();
         }
+        self.live.start_progress.lock().observe(self.report.replicas_requested > 0, !kept.is_empty(), clock::now());
         retired.extend(self.endpoints.drain().filter_map(left));
         self.endpoints = kept;
         Function {
             id: self.report.id.clone(),
             kind: self.report.kind,
             spec: Arc::clone(&self.report.spec),
-            problems: Arc::clone(&self.report.problems),
+            problems: match &self.host_problems[..] {
+                [] => Arc::clone(&self.report.problems),
+                refused => self.report.problems.iter().chain(refused).cloned().collect(),
+            },
             image: self.report.image.clone(),
             replicas_requested: self.report.replicas_requested,
             autoscaler: self.report.autoscaler.clone(),
@@ -382,6 +455,7 @@ mod tests {
         FunctionReport {
             id,
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: Arc::default(),
             image: None,
@@ -389,6 +463,31 @@ mod tests {
             autoscaler: None,
             pods: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_listed_host_goes_to_the_oldest_function_unless_one_has_its_name() {
+        let rules = HostRules { function_domains: vec!["apps.example".to_owned()], ..HostRules::default() };
+        let table = Table::with_hosts("own", rules);
+        let id = |name: &str| FunctionId::new("own", name);
+        let put = |name: &str, created: i64, hosts: &[&str]| {
+            let mut spec = FunctionSpec::default();
+            spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+            table.update(vec![FunctionReport { created, spec: Arc::new(spec), ..report(id(name), 0) }], &[])
+        };
+        let owner = || table.view().route_host("www.apps.example").map(|function| function.id.clone());
+        let problems = |name: &str| table.view().route(name).expect("it exists").problems.len();
+
+        assert_eq!((put("blog", 2, &["www.apps.example"]), owner()), (vec![], Some(id("blog"))));
+        assert_eq!((put("shop", 1, &["www.apps.example"]), owner()), (vec![id("blog")], Some(id("shop"))));
+        assert_eq!((problems("blog"), problems("shop")), (1, 0));
+        put("www", 3, &[]);
+        assert_eq!((owner(), problems("shop")), (Some(id("www")), 1));
+        table.remove(&id("www"));
+        put("shop", 1, &[]);
+        assert_eq!((owner(), problems("blog"), problems("shop")), (Some(id("blog")), 0, 0));
+        table.remove(&id("blog"));
+        assert_eq!(owner(), None);
     }
 
     #[test]

@@ -78,6 +78,30 @@ impl StartTrace {
     }
 }
 
+/// The progress of a start, from the request for replicas to the first ready one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartProgress {
+    /// Beginning of the current start, if the function is starting.
+    pub since: Option<Instant>,
+    /// Duration of the last successful start that this gateway has seen.
+    pub previous: Option<Duration>,
+    /// A start was known to be broken, and no replica has become ready since.
+    pub has_failed: bool,
+}
+
+impl StartProgress {
+    /// Follows a change of the function's replicas.
+    pub(crate) fn observe(&mut self, is_requested: bool, is_ready: bool, now: Instant) {
+        let since = self.since.take();
+        if is_ready {
+            self.previous = since.map(|since| now.duration_since(since)).or(self.previous);
+            self.has_failed = false;
+        } else if is_requested {
+            self.since = since.or(Some(now));
+        }
+    }
+}
+
 /// The latest cold start that a request waited for.
 #[derive(Default)]
 pub struct LastStart(Mutex<Option<StartReceipt>>);

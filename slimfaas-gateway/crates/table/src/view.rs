@@ -1,15 +1,18 @@
 //! An immutable view of all functions and their endpoints.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use http::HeaderValue;
 use parking_lot::Mutex;
+use slimfaas_ebpf::siphash::SipHasher;
 pub use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_runtime::clock::{self, Tick};
@@ -27,6 +30,9 @@ const SHARDS: usize = 256;
 /// All functions at one moment. A request reads it once, so every stage sees the same cluster.
 pub struct View {
     own_namespace: Arc<str>,
+    host_rules: Arc<HostRules>,
+    /// The functions that have got a name from `SlimFaas/Hosts`.
+    pub(crate) host_owners: Arc<BTreeMap<String, FunctionId>>,
     /// Functions, sharded by the hash of their id.
     shards: Vec<Arc<Shard>>,
     /// Functions sorted by id, computed on first use.
@@ -37,8 +43,14 @@ pub struct View {
 type Shard = Vec<(u64, Arc<Function>)>;
 
 impl View {
-    pub(crate) fn new(own_namespace: &str) -> Self {
-        Self { own_namespace: own_namespace.into(), shards: vec![Arc::default(); SHARDS], sorted: OnceLock::new() }
+    pub(crate) fn new(own_namespace: &str, host_rules: HostRules) -> Self {
+        Self {
+            own_namespace: own_namespace.into(),
+            host_rules: Arc::new(host_rules),
+            host_owners: Arc::default(),
+            shards: vec![Arc::default(); SHARDS],
+            sorted: OnceLock::new(),
+        }
     }
 
     /// Returns a copy of this view with `functions` inserted or replaced, and then `removed` deleted.
@@ -56,7 +68,13 @@ impl View {
             let shard = &mut shards[shard_of(hash(&id.namespace, &id.name))];
             Arc::make_mut(shard).retain(|(_, function)| function.id != *id);
         }
-        Self { own_namespace: Arc::clone(&self.own_namespace), shards, sorted: OnceLock::new() }
+        Self {
+            own_namespace: Arc::clone(&self.own_namespace),
+            host_rules: Arc::clone(&self.host_rules),
+            host_owners: Arc::clone(&self.host_owners),
+            shards,
+            sorted: OnceLock::new(),
+        }
     }
 
     /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace, `name.namespace` in
@@ -67,6 +85,24 @@ impl View {
             let (name, namespace) = name.rsplit_once('.')?;
             self.find(namespace, name)
         })
+    }
+
+    /// Resolves a normalized host name: an automatic one, or else one that `SlimFaas/Hosts` lists.
+    pub fn route_host(&self, host: &str) -> Option<&Arc<Function>> {
+        let labels = self.host_rules.function_labels(host).filter(|_| !self.host_rules.resembles_service(host))?;
+        self.find_by_labels(labels).or_else(|| self.function(self.host_owners.get(host)?))
+    }
+
+    /// Resolves the labels in front of a function domain. `name.namespace` comes first, so that a function with a dot
+    /// in its name cannot take the host of a function in another namespace.
+    pub(crate) fn find_by_labels(&self, labels: &str) -> Option<&Arc<Function>> {
+        let qualified = labels.rsplit_once('.').and_then(|(name, namespace)| self.find(namespace, name));
+        qualified.or_else(|| self.find(&self.own_namespace, labels))
+    }
+
+    /// Returns which host names belong to functions.
+    pub fn host_rules(&self) -> &HostRules {
+        &self.host_rules
     }
 
     /// Returns the name by which [`Self::route`] finds the function.
@@ -106,6 +142,16 @@ impl View {
 fn hash(namespace: &str, name: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (namespace, name).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Hashes `parts` to a value that is the same on all gateways and in all releases. It is not secret.
+pub fn stable_hash(parts: &[&[u8]]) -> u64 {
+    let mut hasher = SipHasher::new(Default::default());
+    for part in parts {
+        hasher.write(part);
+        hasher.write(&[0xff]);
+    }
     hasher.finish()
 }
 
@@ -158,6 +204,8 @@ pub struct Endpoint {
     pub id: u64,
     /// Name of the pod.
     pub pod: Arc<str>,
+    /// The [`stable_hash`] of that name, by which sessions refer to the pod.
+    pub tag: u64,
     /// Base URL of requests.
     pub url: BaseUrl,
     /// The endpoint for the pod's direct URL; see [`Self::direct`].
@@ -192,6 +240,7 @@ impl Endpoint {
         Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             pod: Arc::clone(pod),
+            tag: stable_hash(&[pod.as_bytes()]),
             url,
             direct: None,
             reachability: Mutex::default(),

@@ -38,6 +38,7 @@ fn report(name: &str, visibility: Visibility, replicas_requested: u32, pods: Vec
     FunctionReport {
         id: FunctionId::new("shop", name),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::new(spec),
         problems: Arc::default(),
         image: Some(format!("example/{name}:2.4").into()),

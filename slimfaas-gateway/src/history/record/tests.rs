@@ -22,6 +22,7 @@ impl Fixture {
         let report = FunctionReport {
             id: FunctionId::new("shop", "catalog"),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: Arc::default(),
             image: Some("catalog:1".into()),

@@ -291,6 +291,7 @@ impl Index {
         Some(FunctionReport {
             id: id.clone(),
             kind: workload.kind,
+            created: workload.created,
             spec: Arc::clone(spec),
             problems: problems.clone().into(),
             image: workload.function.as_ref().and_then(|function| function.image.clone()),

@@ -244,12 +244,12 @@ impl KubeWorker {
         for (id, phase) in reached {
             self.cluster.table.note_start(id, phase, now);
         }
-        self.cluster.table.update(reports, &removed);
+        let contested = self.cluster.table.update(reports, &removed);
         for (id, wanted) in probe_targets {
             self.reconcile_probes(id, wanted);
         }
         if *self.cluster.leads.borrow() {
-            functions.iter().for_each(|id| self.announce_problems(id));
+            functions.iter().chain(&contested).for_each(|id| self.announce_problems(id));
         }
     }
 
@@ -288,8 +288,12 @@ impl KubeWorker {
     }
 
     fn announce_problems(&mut self, id: &FunctionId) {
+        let host_problems = self.cluster.table.host_problems(id);
         let index = self.cluster.index();
-        for (workload, problems) in index.problems(id) {
+        for (workload, mut problems) in index.problems(id) {
+            if index.function_workload(id).is_some_and(|chosen| chosen.uid == workload.uid) {
+                problems.extend_from_slice(&host_problems);
+            }
             let former = self.announced.insert(Uid::clone(&workload.uid), problems.clone()).unwrap_or_default();
             for problem in problems.iter().filter(|problem| !former.contains(problem)) {
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);

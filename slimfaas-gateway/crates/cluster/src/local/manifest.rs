@@ -98,7 +98,8 @@ pub(super) struct Launch {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Health {
-    pub(super) path: String,
+    /// `None` if the function has no `health`: it is ready once it accepts connections.
+    pub(super) path: Option<String>,
     pub(super) period: Duration,
     pub(super) timeout: Duration,
     /// Maximum time from the start of a process to its first successful probe.
@@ -400,7 +401,7 @@ fn read_seconds(cursor: &Cursor<'_>, default: u64) -> Duration {
 
 fn read_health(cursor: &Cursor<'_>) -> Health {
     Health {
-        path: cursor.child("path").url_path("/health"),
+        path: cursor.is_present().then(|| cursor.child("path").url_path("/health")),
         period: read_seconds(&cursor.child("periodSeconds"), 1),
         timeout: read_seconds(&cursor.child("timeoutSeconds"), 2),
         startup_timeout: read_seconds(&cursor.child("startupTimeoutSeconds"), 120),

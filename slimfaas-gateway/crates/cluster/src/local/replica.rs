@@ -132,6 +132,11 @@ fn describe(status: ExitStatus, binary: &str) -> String {
     }
 }
 
+fn probe_of(entry: &FunctionEntry, fill: Placeholders) -> Probe {
+    let http = |path: &String| Probe::Http { path: fill.fill(path), protocol: entry.spec.protocol };
+    entry.health.path.as_ref().map_or(Probe::Tcp, http)
+}
+
 /// Updates the pod's state from the start of its process on; returns only if it never becomes ready.
 async fn watch_readiness(
     cluster: &LocalCluster,
@@ -141,7 +146,7 @@ async fn watch_readiness(
     fill: Placeholders,
     process: Pid,
 ) -> Result<Infallible, NeverReady> {
-    let probe = Probe::Http { path: fill.fill(&entry.health.path), protocol: entry.spec.protocol };
+    let probe = probe_of(entry, fill);
     let Health { timeout, startup_timeout, .. } = entry.health;
     tokio::select! {
         biased;
@@ -244,7 +249,7 @@ impl Replica {
 /// Probes the replica of a `debugUrl`, which runs elsewhere.
 async fn watch_external(cluster: &LocalCluster, replica: &Replica, entry: &FunctionEntry, address: &Address) {
     let fill = Placeholders { port: None, replica: 0 };
-    let probe = Probe::Http { path: fill.fill(&entry.health.path), protocol: entry.spec.protocol };
+    let probe = probe_of(entry, fill);
     let watching = async {
         cluster.set_pod(replica, PodState::Starting, Some(address.clone()));
         while probe::check(address, &probe, entry.health.timeout).await.is_err() {

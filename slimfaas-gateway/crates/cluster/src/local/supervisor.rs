@@ -302,6 +302,7 @@ impl LocalCluster {
         self.table.put(FunctionReport {
             id: id.clone(),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::clone(&function.entry.spec),
             problems: Arc::clone(&function.entry.problems),
             image: function.binary.clone(),

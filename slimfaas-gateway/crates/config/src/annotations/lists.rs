@@ -9,8 +9,9 @@ use super::{AnnotationText, OVERSIZED, SpecDraft, VISIBILITIES, quoted};
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
 
-/// Maximum entries per list of exemptions from the guard. Each takes an entry of an eBPF map for every pod.
-const EXEMPTIONS_MAX: usize = 16;
+/// Maximum entries per short list. An exemption from the guard takes an entry of an eBPF map for every pod, and the
+/// entries of the other lists are compared with each request.
+const SHORT_ENTRIES_MAX: usize = 16;
 
 /// Maximum dependencies. Scaling decisions traverse them, and those of all dependents.
 const DEPENDENCIES_MAX: usize = 64;
@@ -72,7 +73,7 @@ pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'
 }
 
 pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.open_ports = exemptions(draft, from, "1 to 65535, or the name of a container port", |entry| {
+    draft.spec.open_ports = short_list(draft, from, "1 to 65535, or the name of a container port", |entry| {
         // RFC 6335, section 5.1.
         let is_name = entry.len() <= 15
             && entry.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
@@ -82,25 +83,28 @@ pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 }
 
 pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.allowed_callers = exemptions(draft, from, "namespace or namespace/workload", CallerSelector::parse);
+    draft.spec.allowed_callers = short_list(draft, from, "namespace or namespace/workload", CallerSelector::parse);
 }
 
-/// Parses exemptions from the guard. Invalid and surplus entries exempt nothing.
-fn exemptions<T>(
+/// Parses up to [`SHORT_ENTRIES_MAX`] entries. Invalid and surplus ones are reported and have no effect.
+pub(super) fn short_list<T>(
     draft: &mut SpecDraft<'_>,
     from: AnnotationText<'_>,
     allowed: &str,
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
     let mut parsed = Vec::new();
-    for entry in entries(from.text).take(EXEMPTIONS_MAX) {
+    if report_if_oversized(draft, from, "none") {
+        return parsed;
+    }
+    for entry in entries(from.text).take(SHORT_ENTRIES_MAX) {
         match parse(entry) {
-            Some(exemption) => parsed.push(exemption),
+            Some(entry) => parsed.push(entry),
             None => draft.problems.bad(from.key, &quoted(entry), allowed, "nothing, the entry is skipped"),
         }
     }
-    if entries(from.text).nth(EXEMPTIONS_MAX).is_some() {
-        draft.problems.push(from.key, format!("found more than {EXEMPTIONS_MAX} entries; the rest is ignored"));
+    if entries(from.text).nth(SHORT_ENTRIES_MAX).is_some() {
+        draft.problems.push(from.key, format!("found more than {SHORT_ENTRIES_MAX} entries; the rest is ignored"));
     }
     parsed
 }

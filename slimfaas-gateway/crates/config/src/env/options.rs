@@ -11,6 +11,7 @@ use crate::annotations::lists::entries;
 use crate::url_template::{POD_URL, UrlTemplate};
 use crate::{DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
 
+pub(super) const FUNCTION_DOMAINS: &str = "SlimFaas__FunctionDomains";
 pub(super) const LISTEN_ADDRESS: &str = "SlimFaas__Listen__Address";
 pub(super) const LOG_FILTER: &str = "SlimFaas__Log__Filter";
 pub(super) const NAMESPACE: &str = "SlimFaas__Namespace";
@@ -206,9 +207,19 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Further host names of the gateway, separated by commas; `.example.com` includes all subdomains. Always \
               allowed: IP addresses, `localhost`, and in a cluster the names of Services. The local mode rejects \
               requests for other names, and in a cluster they cannot administer queues. This prevents DNS rebinding, \
-              where a web page makes its own domain resolve to the gateway.",
+              where a web page makes its own domain resolve to the gateway. No function can take these names.",
         value: List("names, separated by commas", |draft, text| {
             set(&mut draft.config.allowed_hosts, values::hosts(text))
+        }),
+    },
+    EnvOption {
+        names: &[FUNCTION_DOMAINS],
+        default: "",
+        doc: "Domains whose host names belong to functions: each is served at the root of `NAME.DOMAIN` and \
+              `NAME.NAMESPACE.DOMAIN` ([host routing](web-applications.md#host-routing)). Other names in these domains \
+              get 404, unless they are in `SlimFaas__AllowedHosts`. The local mode always has `localhost`.",
+        value: List("domains, separated by commas", |draft, text| {
+            set(&mut draft.config.function_domains, values::domains(text))
         }),
     },
     EnvOption {

@@ -87,6 +87,7 @@ fn the_defaults() {
         hides_private: false,
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
+        function_domains: vec![],
         base_function_url: "http://{pod_ip}:{pod_port}".into(),
         base_function_pod_url: None,
         skips_tls_verification: false,
@@ -185,6 +186,7 @@ fn every_field_has_an_option() {
         cors: CorsOrigins::Listed(vec![]),
         // Nothing by default.
         allowed_hosts: vec![],
+        function_domains: vec![],
         base_function_url: "x".into(),
         base_function_pod_url: None,
         skips_tls_verification: true,
@@ -321,6 +323,25 @@ fn translates_variables_of_the_dotnet_host() {
     );
     for name in ["Logging__LogLevel__Default", "Logging__LogLevel__DotNext", "ASPNETCORE_HTTPS_PORTS", "Kestrel:X"] {
         assert_eq!(load(vars(&[(name, "x")])).expect("valid").warnings.len(), 1, "{name}");
+    }
+}
+
+#[test]
+fn function_domains_must_leave_names_for_functions() {
+    const DOMAINS: &str = "SlimFaas__FunctionDomains";
+    check(
+        &[(DOMAINS, "Apps.Example., b")],
+        |config| config.function_domains = vec!["apps.example".into(), "b".into()],
+        &[],
+    );
+    for (domain, allowed, reason) in [
+        ("*.apps.example", "", "without port or wildcard"),
+        ("10.0.0.1", "", "without port or wildcard"),
+        ("apps.example", ".example", "all names in apps.example are the gateway's"),
+        ("svc.cluster.local", "", "all names in svc.cluster.local are the gateway's"),
+    ] {
+        let invalid = load(vars(&[(DOMAINS, domain), ("SlimFaas__AllowedHosts", allowed)])).expect_err("invalid");
+        assert!(invalid.to_string().contains(reason), "{invalid}");
     }
 }
 

@@ -6,6 +6,7 @@ use std::str::FromStr as _;
 use std::time::Duration;
 
 use slimfaas_model::address::Address;
+use slimfaas_model::host;
 use slimfaas_model::network::IpNetwork;
 
 use crate::annotations::lists::entries;
@@ -192,9 +193,15 @@ pub fn hosts(text: &str) -> Result<Vec<String>, String> {
     let read = |name: &str| {
         let is_name = name.bytes().all(letters) && name.bytes().any(|byte| byte != b'.');
         let invalid = || format!("allowed: names without port such as gateway.example.com; found {name:?}");
-        is_name.then(|| name.to_ascii_lowercase()).ok_or_else(invalid)
+        is_name.then(|| name.trim_end_matches('.').to_ascii_lowercase()).ok_or_else(invalid)
     };
     entries(text).map(read).collect()
+}
+
+/// Parses comma-separated domains to lower case.
+pub(super) fn domains(text: &str) -> Result<Vec<String>, String> {
+    let invalid = |name| format!("allowed: domains without port or wildcard such as apps.example.com; found {name:?}");
+    entries(text).map(|name| host::domain_name(name).ok_or_else(|| invalid(name))).collect()
 }
 
 /// Parses a Kubernetes namespace name (an RFC 1123 label).

@@ -107,6 +107,7 @@ mod tests {
         FunctionReport {
             id: FunctionId::new("demo", name),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: Arc::default(),
             image: None,

@@ -46,6 +46,7 @@ fn report(name: &str) -> FunctionReport {
     FunctionReport {
         id: FunctionId::new("demo", name),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::default(),
         problems: Arc::default(),
         image: None,

@@ -23,7 +23,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(2);
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The destination of a body. Each has a separate account within a client.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     /// A call of this function.
     Call(FunctionId),

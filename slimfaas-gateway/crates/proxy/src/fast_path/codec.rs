@@ -5,10 +5,12 @@
 
 use std::borrow::Cow;
 use std::mem::MaybeUninit;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
+use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
 use slimfaas_model::request::PayloadHead;
 
@@ -26,12 +28,21 @@ pub struct FastPathRequest {
     pub method: Method,
     /// True for an asynchronous call, which is queued.
     pub is_async: bool,
-    /// The target as the client sent it, then the function's headers.
+    /// The request is for a function's host.
+    pub is_by_host: bool,
+    /// The function receives the client's `Host`.
+    pub preserves_host: bool,
+    /// The target as the client sent it, the function's headers, and the client's `Host`.
     bytes: Bytes,
-    /// Ends of the function's name, of the path, and of the target.
-    name: usize,
+    /// Position of the function's name or host name.
+    name: Range<usize>,
+    /// Ends of the prefix, of the path, of the target, and of the headers.
+    prefix: usize,
     path: usize,
     target: usize,
+    headers: usize,
+    /// The result of [`path::is_plain`].
+    is_plain: bool,
     /// The value of `traceparent`, which is not among the headers.
     pub traceparent: Option<HeaderValue>,
     /// The page that sent the request.
@@ -52,6 +63,7 @@ impl FastPathRequest {
         input: &[u8],
         peer: &HeaderValue,
         header_bytes: usize,
+        hosts: &HostRules,
         is_own_token: impl Fn(&[u8]) -> bool,
         output: &mut BytesMut,
     ) -> Option<(Self, usize)> {
@@ -63,49 +75,97 @@ impl FastPathRequest {
         };
         let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
         let path = &target[..target.bytes().position(|byte| byte == b'?').unwrap_or(target.len())];
-        if head > header_bytes
-            || target.len() > TARGET_BYTES_MAX
-            || !target.bytes().all(is_common)
-            || !path::is_plain(path)
-        {
+        if head > header_bytes || target.len() > TARGET_BYTES_MAX || !target.bytes().all(is_common) {
             return None;
         }
-        let (rest, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
-            Some(rest) => (rest, false),
-            None => (path.strip_prefix(ASYNC_PREFIX)?, true),
-        };
-        let name = router::function_call(&method, path, rest, true).ok()?.path_offset;
         output.clear();
         output.reserve(head + 256);
         output.extend_from_slice(target.as_bytes());
-        let RequestScan { length, traceparent, origin, closes, is_forwarded } =
+        let (RequestScan { length, traceparent, origin, closes, is_forwarded }, host) =
             rewrite(parsed.headers, peer, is_own_token, output)?;
         if origin.is_some() && method == Method::OPTIONS {
-            // The gateway itself answers CORS preflight requests.
+            // This may be a CORS preflight request.
             return None;
         }
-        let (bytes, path, target) = (output.split().freeze(), path.len(), target.len());
-        let request =
-            Self { method, is_async, bytes, name, path, target, traceparent, origin, closes, is_forwarded, length };
+        let headers = output.len();
+        output.extend_from_slice(host);
+        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else { return None };
+        let (is_by_host, is_plain) = (hosts.function_labels(host).is_some(), path::is_plain(path));
+        if !is_plain && router::leaves_function(path, is_by_host) {
+            return None;
+        }
+        let (name, prefix, is_async) = if is_by_host {
+            router::check_host_call(&method, path).ok()?;
+            (headers..headers + host.len(), 0, false)
+        } else {
+            let (rest, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
+                Some(rest) => (rest, false),
+                None => (path.strip_prefix(ASYNC_PREFIX)?, true),
+            };
+            // Only the offset is used, so the path need not be parsed.
+            let prefix = router::function_call(&method, path, rest, true).ok()?.path_offset;
+            (path.len() - rest.len()..prefix, prefix, is_async)
+        };
+        let request = Self {
+            method,
+            is_async,
+            is_by_host,
+            preserves_host: is_by_host,
+            bytes: output.split().freeze(),
+            name,
+            prefix,
+            path: path.len(),
+            target: target.len(),
+            headers,
+            is_plain,
+            traceparent,
+            origin,
+            closes,
+            is_forwarded,
+            length,
+        };
         Some((request, head))
     }
 
     /// Returns the request path, without the query.
     pub fn path(&self) -> &str {
-        std::str::from_utf8(&self.bytes[..self.path]).expect("common characters are ASCII")
+        self.text(0..self.path)
+    }
+
+    /// Returns [`FunctionCall::name`].
+    pub(crate) fn name(&self) -> &str {
+        self.text(self.name.clone())
+    }
+
+    /// Returns the path in front of the function's own path; it is empty with host routing.
+    pub(crate) fn prefix(&self) -> &str {
+        self.text(0..self.prefix)
+    }
+
+    /// Returns whether the path ends with the function's name.
+    pub(crate) fn lacks_slash(&self) -> bool {
+        self.prefix == self.path
+    }
+
+    /// Returns the client's `Host`.
+    pub(crate) fn host(&self) -> &[u8] {
+        &self.bytes[self.headers..]
+    }
+
+    fn text(&self, range: Range<usize>) -> &str {
+        std::str::from_utf8(&self.bytes[range]).expect("targets and hosts are ASCII")
     }
 
     /// Returns the function and path that are called, as the router would.
     pub fn call(&self) -> FunctionCall<'_> {
-        let (start, inner) = self.path().split_at(self.name);
-        let path = RequestPath::plain(if inner.is_empty() { "/" } else { inner });
-        let prefix = if self.is_async { ASYNC_PREFIX } else { FUNCTION_PREFIX };
-        FunctionCall { name: &start[prefix.len()..], path, path_offset: self.name }
+        let inner = if self.lacks_slash() { "/" } else { self.text(self.prefix..self.path) };
+        let path = if self.is_plain { RequestPath::plain(inner) } else { RequestPath::new(inner) };
+        FunctionCall { name: self.name(), is_by_host: self.is_by_host, path, path_offset: self.prefix }
     }
 
     /// Encodes the head for the Raft log.
     pub fn payload_head(&self) -> PayloadHead {
-        let inner = std::str::from_utf8(&self.bytes[self.name..self.target]).expect("common characters are ASCII");
+        let inner = self.text(self.prefix..self.target);
         // `/async-function/name` or `/async-function/name?query`
         let target = if inner.starts_with('/') { Cow::from(inner) } else { format!("/{inner}").into() };
         let traceparent = self.traceparent.iter().map(|value| ("traceparent", value.as_bytes()));
@@ -115,13 +175,17 @@ impl FastPathRequest {
 
     /// `X-Forwarded-For` as the client sent it.
     pub(crate) fn forwarded_for(&self) -> Option<&str> {
-        let (_, chain) = self.headers().find(|(name, _)| *name == "x-forwarded-for")?;
-        Some(std::str::from_utf8(chain).ok()?.rsplit_once(", ")?.0)
+        Some(std::str::from_utf8(self.header("x-forwarded-for")?).ok()?.rsplit_once(", ")?.0)
+    }
+
+    /// Returns the first value of the function's header with this lower-case name.
+    pub(crate) fn header(&self, wanted: &str) -> Option<&[u8]> {
+        self.headers().find(|(name, _)| *name == wanted).map(|(_, value)| value)
     }
 
     /// Returns the headers for the function, except `Host` and `traceparent`.
     fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.bytes[self.target..].split(|byte| *byte == b'\n').filter_map(|line| {
+        self.bytes[self.target..self.headers].split(|byte| *byte == b'\n').filter_map(|line| {
             let colon = line.iter().position(|byte| *byte == b':')?;
             let name = std::str::from_utf8(&line[..colon]).expect("names of headers are ASCII");
             Some((name, line[colon..].strip_prefix(b": ")?.strip_suffix(b"\r")?))
@@ -130,17 +194,24 @@ impl FastPathRequest {
 
     /// Writes the head for an endpoint with this `host` and `base_path`.
     pub fn write_head(&self, host: &HeaderValue, base_path: &str, output: &mut BytesMut) {
-        let inner = &self.bytes[self.name..self.target];
+        let inner = &self.bytes[self.prefix..self.target];
         // `/function/name` or `/function/name?query`
         let slash: &[u8] = if inner.starts_with(b"/") { b"" } else { b"/" };
         let line = [self.method.as_str().as_bytes(), b" ", base_path.as_bytes(), slash, inner, b" HTTP/1.1\r\nhost: "];
         line.iter().for_each(|part| output.extend_from_slice(part));
-        output.extend_from_slice(host.as_bytes());
+        let is_preserved = self.preserves_host && !self.host().is_empty();
+        output.extend_from_slice(if is_preserved { self.host() } else { host.as_bytes() });
         output.extend_from_slice(b"\r\n");
         if let Some(traceparent) = &self.traceparent {
             write_header(output, "traceparent", traceparent.as_bytes());
         }
-        output.extend_from_slice(&self.bytes[self.target..]);
+        output.extend_from_slice(&self.bytes[self.target..self.headers]);
+        if !self.is_by_host && !self.is_async {
+            output.extend_from_slice(b"x-forwarded-prefix: ");
+            output.extend_from_slice(&self.bytes[..self.prefix]);
+            output.extend_from_slice(b"\r\n");
+        }
+        output.extend_from_slice(b"\r\n");
     }
 }
 
@@ -157,13 +228,13 @@ struct RequestScan {
     is_forwarded: bool,
 }
 
-/// Writes the headers for the function, without `Host`. Returns `None` if the request needs hyper.
-fn rewrite(
-    headers: &[Header<'_>],
+/// Writes the headers for the function, and returns `Host` separately. Returns `None` if the request needs hyper.
+fn rewrite<'b>(
+    headers: &[Header<'b>],
     peer: &HeaderValue,
     is_own_token: impl Fn(&[u8]) -> bool,
     output: &mut BytesMut,
-) -> Option<RequestScan> {
+) -> Option<(RequestScan, &'b [u8])> {
     let mut scan = RequestScan { length: 0, traceparent: None, origin: None, closes: false, is_forwarded: false };
     let (mut host, mut has_length, mut has_chain, mut has_host, mut has_proto) = (None, false, false, false, false);
     for Header { name, value } in headers {
@@ -172,7 +243,7 @@ fn rewrite(
         output[start..].make_ascii_lowercase();
         let is_kept = match &output[start..] {
             b"host" if host.is_none() => {
-                host = Some(value);
+                host = Some(*value);
                 false
             }
             b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => false,
@@ -183,7 +254,7 @@ fn rewrite(
             b"content-length" if !has_length => {
                 has_length = true;
                 scan.length = parse_length(value)?;
-                write_value(output, &[scan.length.to_string().as_bytes()]);
+                write_value(output, &[itoa::Buffer::new().format(scan.length).as_bytes()]);
                 continue;
             }
             b"traceparent" if scan.traceparent.is_none() => {
@@ -209,6 +280,7 @@ fn rewrite(
                 true
             }
             b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect" | b"origin" => return None,
+            b"x-forwarded-prefix" => return None,
             b"authorization" if is_own_token(value) => return None,
             name if is_hop_by_hop(name) || is_reserved(name) => return None,
             _ => true,
@@ -229,8 +301,7 @@ fn rewrite(
     if !has_proto {
         write_header(output, "x-forwarded-proto", b"http");
     }
-    output.extend_from_slice(b"\r\n");
-    Some(scan)
+    Some((scan, host))
 }
 
 /// Headers that the gateway adds if the function has not sent them.
@@ -243,6 +314,7 @@ pub struct OwnHeaders {
 }
 
 /// Writes the head of the client's response, without the final empty line. A body of unknown length is chunked.
+/// `relocate` rewrites the headers of a response that names a URL.
 ///
 /// # Errors
 ///
@@ -250,6 +322,7 @@ pub struct OwnHeaders {
 pub fn write_response(
     head: &ResponseHead<'_, '_>,
     method: &Method,
+    relocate: impl FnOnce(&mut HeaderMap),
     output: &mut BytesMut,
 ) -> Result<OwnHeaders, Malformed> {
     write_status(output, head.status, head.reason);
@@ -259,6 +332,7 @@ pub fn write_response(
         output.truncate(start);
         let mut map = header_map(head)?;
         prepare_response(&mut map);
+        relocate(&mut map);
         write_map(&map, output);
         found.has_date = map.contains_key(header::DATE);
         found.allows_origin = map.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN);
@@ -266,11 +340,13 @@ pub fn write_response(
     match head.body {
         BodyFraming::Length(0) if *method == Method::HEAD => {
             if let Some(length) = head.length {
-                write_header(output, "content-length", length.to_string().as_bytes());
+                write_header(output, "content-length", itoa::Buffer::new().format(length).as_bytes());
             }
         }
         BodyFraming::Length(0) if matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) => {}
-        BodyFraming::Length(length) => write_header(output, "content-length", length.to_string().as_bytes()),
+        BodyFraming::Length(length) => {
+            write_header(output, "content-length", itoa::Buffer::new().format(length).as_bytes())
+        }
         BodyFraming::Chunks(_) | BodyFraming::UntilClose => write_header(output, "transfer-encoding", b"chunked"),
     }
     Ok(found)
@@ -282,7 +358,7 @@ pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &s
     }
 }
 
-/// Writes the end-to-end headers. Returns false if a hop-by-hop header needs the full rewrite.
+/// Writes the end-to-end headers. Returns false if a URL or a hop-by-hop header needs the full rewrite.
 fn write_headers(headers: &[Header<'_>], output: &mut BytesMut, found: &mut OwnHeaders) -> bool {
     for Header { name, value } in headers {
         let start = output.len();
@@ -295,6 +371,7 @@ fn write_headers(headers: &[Header<'_>], output: &mut BytesMut, found: &mut OwnH
             }
             b"date" => found.has_date = true,
             b"access-control-allow-origin" => found.allows_origin = true,
+            b"location" | b"content-location" => return false,
             name if is_hop_by_hop(name) => return false,
             _ => {}
         }
@@ -325,7 +402,9 @@ mod tests {
     /// The head that the function gets.
     fn forward(input: &str) -> Option<String> {
         let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("pod:80"));
-        let (request, _length) = FastPathRequest::read(input.as_bytes(), &peer, 1000, |_| false, &mut BytesMut::new())?;
+        let hosts = HostRules { function_domains: vec!["apps.example".to_owned()], ..HostRules::default() };
+        let (request, _length) =
+            FastPathRequest::read(input.as_bytes(), &peer, 1000, &hosts, |_| false, &mut BytesMut::new())?;
         let mut output = BytesMut::new();
         request.write_head(&host, "/base", &mut output);
         Some(String::from_utf8(output.to_vec()).expect("text"))
@@ -339,8 +418,15 @@ mod tests {
         );
         let expected = "POST /base/?a=b HTTP/1.1\r\nhost: pod:80\r\ntraceparent: t\r\ncontent-length: 5\r\n\
                         x-forwarded-for: 1.2.3.4, 192.0.2.1\r\naccept: */*\r\nx-forwarded-host: shop\r\n\
-                        x-forwarded-proto: http\r\n\r\n";
+                        x-forwarded-proto: http\r\nx-forwarded-prefix: /function/f\r\n\r\n";
         assert_eq!(forwarded.as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn requests_for_a_functions_host_keep_path_and_host() {
+        let forwarded = forward("PROPFIND /function/a%20b HTTP/1.1\r\nHost: f.apps.example.:80\r\n\r\n");
+        let expected = "PROPFIND /base/function/a%20b HTTP/1.1\r\nhost: f.apps.example.:80\r\nx-forwarded-host";
+        assert!(forwarded.as_ref().is_some_and(|head| head.starts_with(expected)), "{forwarded:?}");
     }
 
     #[test]
@@ -353,7 +439,7 @@ mod tests {
             "TRACE /function/f HTTP/1.1",
             "GET http://h/function/f HTTP/1.1",
             "GET /function/f/../g HTTP/1.1",
-            "GET /function/f/%2e HTTP/1.1",
+            "GET /function/f/%2e%2e HTTP/1.1",
             "GET /function/f#x HTTP/1.1",
             "GET /function/f HTTP/1.1\r\nHost: other",
             "OPTIONS /function/f HTTP/1.1\r\nOrigin: http://h",
@@ -377,7 +463,7 @@ mod tests {
     #[track_caller]
     fn check_response(method: &Method, response: &str, expected: &str) {
         let mut output = BytesMut::new();
-        let read = |head: &ResponseHead<'_, '_>| write_response(head, method, &mut output);
+        let read = |head: &ResponseHead<'_, '_>| write_response(head, method, |_| (), &mut output);
         read_response(response.as_bytes(), method, read).expect("valid").expect("complete");
         assert_eq!(output, expected.as_bytes(), "{response}");
     }

@@ -267,6 +267,9 @@ async fn attempt(
         attempt: number,
         function: function.map(|function| function.id.clone()),
     };
+    if function.is_some_and(|function| function.spec.web.preserves_host) {
+        outbound.restore_host();
+    }
     let endpoint = endpoint.direct();
     let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
     let id = function.map(|function| &function.id);
@@ -295,7 +298,8 @@ async fn attempt(
 /// Takes a slot at this endpoint. It counts as a call, which keeps the function awake.
 async fn slot(core: &Core, function: &Function, endpoint: &Arc<Endpoint>) -> Result<Slot, DeliveryOutcome> {
     let gateway = &core.gateway;
-    let slot = slot::acquire_at(&gateway.table, &function.id, endpoint, gateway.limits.slot_timeout).await;
+    let (kind, timeout) = (slot::SlotUse::Synchronous, gateway.limits.slot_timeout);
+    let slot = slot::acquire_at(&gateway.table, &function.id, endpoint, kind, timeout).await;
     match slot {
         Ok(Some(slot)) => {
             let now = Tick::of(clock::now());

@@ -41,7 +41,7 @@ pub(crate) trait H1Request {
     /// Takes back an upload of which nothing was sent.
     fn take_back(&mut self, unsent: H1Upload);
 
-    fn read(&self, head: &ResponseHead<'_, '_>) -> Result<Self::Head, Malformed>;
+    fn read(&self, head: &ResponseHead<'_, '_>, endpoint: &Endpoint) -> Result<Self::Head, Malformed>;
 }
 
 /// The reason why an HTTP/1.1 request got no response.
@@ -82,7 +82,7 @@ pub(crate) async fn send<R: H1Request>(
         if closes {
             upload.announce_close();
         }
-        match connection.exchange(pool, request, &mut upload).await {
+        match connection.exchange(pool, endpoint, request, &mut upload).await {
             Ok((head, framing, keeps_open)) => {
                 let connection = PooledConnection::new(pool, endpoint.id, connection);
                 let upload = (!upload.is_complete()).then(|| Box::new(upload));
@@ -126,6 +126,7 @@ impl H1 {
     async fn exchange<R: H1Request>(
         &mut self,
         pool: &Pool,
+        endpoint: &Endpoint,
         request: &mut R,
         upload: &mut H1Upload,
     ) -> Result<(R::Head, BodyFraming, bool), ExchangeFailure> {
@@ -148,7 +149,7 @@ impl H1 {
                 while !self.input.is_empty() {
                     let read = |head: &ResponseHead<'_, '_>| {
                         let is_interim = head.status.is_informational() && head.status.as_u16() != 101;
-                        let read = (!is_interim).then(|| request.read(head)).transpose()?;
+                        let read = (!is_interim).then(|| request.read(head, endpoint)).transpose()?;
                         Ok(read.map(|read| (read, head.body, head.keeps_open)))
                     };
                     let Some((length, answer)) = read_response(&self.input, request.method(), read)? else {

@@ -56,7 +56,7 @@ pub(super) async fn send(
 ) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
     outbound.head.version = Version::HTTP_2;
     outbound.head.headers.remove(header::HOST);
-    outbound.head.uri = absolute(&outbound.head.uri, endpoint);
+    outbound.head.uri = absolute(&outbound, endpoint);
     let known = pool.share(endpoint.id);
     let mut reused = known.is_some();
     let mut sender = known;
@@ -69,8 +69,7 @@ pub(super) async fn send(
             },
         };
         let mut note = outbound.body.note();
-        let (request, inner) = outbound.into_request();
-        match open_sender.try_send_request(request).await {
+        match open_sender.try_send_request(outbound.take_request()).await {
             Ok(response) => {
                 let (mut head, body) = response.into_parts();
                 // Clients close the connection after a response of an older version.
@@ -78,11 +77,12 @@ pub(super) async fn send(
                 return Ok((Response::from_parts(head, ()), FunctionBody::Http2(body, note)));
             }
             Err(mut unsent) => match unsent.take_message() {
-                Some(request) if reused => {
-                    reused = false;
-                    outbound = Outbound::from_request(request, inner);
+                Some(request) => {
+                    outbound.put_back(request);
+                    if !std::mem::take(&mut reused) {
+                        return Err(ForwardFailure::Unsent(outbound));
+                    }
                 }
-                Some(request) => return Err(ForwardFailure::Unsent(Outbound::from_request(request, inner))),
                 None => {
                     let fault = note.try_recv().ok();
                     return Err(fault.map_or_else(|| failure_of(unsent.error()), body_failure));
@@ -92,10 +92,11 @@ pub(super) async fn send(
     }
 }
 
-fn absolute(uri: &Uri, endpoint: &Endpoint) -> Uri {
+fn absolute(outbound: &Outbound, endpoint: &Endpoint) -> Uri {
     let mut parts = Parts::default();
     parts.scheme = Some(if endpoint.url.is_https { Scheme::HTTPS } else { Scheme::HTTP });
-    parts.authority = endpoint.authority.to_str().ok().and_then(|authority| authority.parse().ok());
-    parts.path_and_query = uri.path_and_query().cloned();
+    parts.authority =
+        outbound.host.iter().chain([&endpoint.authority]).find_map(|host| host.as_bytes().try_into().ok());
+    parts.path_and_query = outbound.head.uri.path_and_query().cloned();
     Uri::from_parts(parts).expect("scheme, authority and path make a target")
 }

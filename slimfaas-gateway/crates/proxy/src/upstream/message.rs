@@ -156,8 +156,8 @@ impl ConnectionScan {
 
 /// Parses a length of digits only: servers disagree on other forms, such as `+5` or `5, 5`.
 pub(crate) fn parse_length(value: &[u8]) -> Option<u64> {
-    let is_plain = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(value).ok().filter(|_| is_plain)?.parse().ok()
+    let digit = |byte: &u8| char::from(*byte).to_digit(10).map(u64::from);
+    value.get(1..)?.iter().try_fold(digit(&value[0])?, |length, byte| length.checked_mul(10)?.checked_add(digit(byte)?))
 }
 
 impl BodyFraming {

@@ -9,6 +9,7 @@ fn a_scrape_shows_traffic_and_functions() {
     table.put(FunctionReport {
         id: FunctionId::new("default", "fibonacci"),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::default(),
         problems: Arc::default(),
         image: None,
@@ -48,6 +49,7 @@ fn unused_functions_have_no_series() {
         table.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
+            created: 0,
             spec: Arc::default(),
             problems: Arc::default(),
             image: None,

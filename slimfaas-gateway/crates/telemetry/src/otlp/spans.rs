@@ -6,6 +6,7 @@ use std::time::Duration;
 use http::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use slimfaas_model::address::Address;
+use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::Instant;
 use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Endpoint;
@@ -61,7 +62,7 @@ fn build_request(request: &EndedRequest, spans: &mut SpanBatch) {
 fn build_server(request: &EndedRequest, spans: &mut SpanBatch) {
     let (trace, end) = (&*request.trace, request.end);
     let method = method(&request.method);
-    let route = route(&request.path, request.function.is_some());
+    let route = route(&request.path, request.function.as_ref().map(|function| &function.id));
     let times = (end.unix_nanos(trace.started), end.nanos);
     let (context, id, parent) = (&trace.context, trace.context.span, trace.parent);
     let head = SpanHead { context, id, parent, kind: SpanKind::Server, times };
@@ -227,15 +228,19 @@ fn method(method: &Method) -> &str {
     if METHODS.contains(&name) { name } else { "_OTHER" }
 }
 
-/// Returns the route: `/function/catalog` if the function exists, else a known first segment, else nothing.
-fn route(path: &str, is_function: bool) -> &str {
+/// Returns the route: `/function/catalog` for a call of that function, `/` for one at its own host, else a known first
+/// segment, else nothing.
+fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> &'p str {
     let mut slashes = path.match_indices('/').map(|(at, _)| at).skip(1);
     let (first, second) = (slashes.next().unwrap_or(path.len()), slashes.next().unwrap_or(path.len()));
     let is_known = path.get(1..first).is_some_and(|first| ROUTES.contains(&first));
-    match is_known {
-        true if is_function => &path[..second],
-        true => &path[..first],
-        false => "",
+    let name = path.get(first + 1..second).unwrap_or_default();
+    let is_named = |id: &FunctionId| name == &*id.name || name.rsplit_once('.') == Some((&id.name, &id.namespace));
+    match function {
+        Some(id) if is_known && is_named(id) => &path[..second],
+        Some(_) => "/",
+        None if is_known => &path[..first],
+        None => "",
     }
 }
 

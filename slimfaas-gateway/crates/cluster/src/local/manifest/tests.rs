@@ -69,7 +69,7 @@ fn function_has_the_documented_defaults() {
     assert_eq!(launch.command, ["x"]);
     assert_eq!(function.shutdown, None);
     let health = Health {
-        path: "/health".into(),
+        path: None,
         period: Duration::from_secs(1),
         timeout: Duration::from_secs(2),
         startup_timeout: Duration::from_secs(120),
@@ -109,7 +109,7 @@ processes:
     assert!(launch.directory.is_absolute() && launch.directory.ends_with("sub"));
     assert_eq!(launch.environment, env(&[("EMPTY", ""), ("URL", "http://localhost:{port}"), ("VERSION", "1.10")]));
     assert_eq!(function.spec.replicas_min, 2);
-    assert_eq!(function.health.path, "/h?x={replica}");
+    assert_eq!(function.health.path.as_deref(), Some("/h?x={replica}"));
     assert_eq!(function.shutdown, Some(Shutdown { path: "/shutdown".into(), timeout: Duration::from_secs(9) }));
     assert_eq!(
         manifest.functions["dbg"].runs,

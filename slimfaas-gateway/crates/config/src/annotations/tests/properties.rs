@@ -25,6 +25,10 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "Port"
         | "OpenPorts"
         | "AllowedCallers"
+        | "Hosts"
+        | "SessionAffinity"
+        | "NoWakePaths"
+        | "NoWakeUserAgents"
         | "SubscribeEvents"
         | "PathsStartWithVisibility"
         | "UpgradeProtocols"
@@ -32,8 +36,8 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "ExcludeDeploymentsFromVisibilityPrivate" => &[],
         // They override their older names even if invalid, with the same parser.
         "MinIdleReplicas" | "MinActiveReplicas" => &[],
-        // It fails closed instead of keeping its last value.
-        "CloseAfterRequestBody" => &[],
+        // They fail closed instead of keeping their last value.
+        "CloseAfterRequestBody" | "Cors" => &[],
         "DependsOn" => &["[", "[1]"],
         _ => &["", "x", "-1", "1e3", "[]", "4294967296", "nul"],
     }

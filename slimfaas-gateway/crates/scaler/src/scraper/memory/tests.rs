@@ -18,6 +18,7 @@ fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
     table.put(FunctionReport {
         id: id.clone(),
         kind: WorkloadKind::Deployment,
+        created: 0,
         spec: Arc::new(spec),
         problems: Arc::default(),
         image: None,

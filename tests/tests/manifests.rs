@@ -403,6 +403,41 @@ fn names_stay_text_in_the_chart() -> Result<()> {
 }
 
 #[test]
+fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
+    let Some(renderer) = renderer("the_chart_routes_function_hosts_and_reserves_its_own") else { return Ok(()) };
+    let values = [
+        "functionDomains={apps.example},functionHosts={apps.example},namespaces={team}",
+        "ingress.enabled=true,ingress.host=faas.apps.example,ingress.tlsSecret=certificate",
+        "httpRoute.enabled=true,httpRoute.host=api.example,httpRoute.parentRefs[0].name=public",
+        "extraEnv[0].name=SlimFaas__AllowedHosts,extraEnv[0].value=old.example",
+    ];
+    let objects = objects(&renderer.chart("default", &values)?)?;
+    let ingress = &find(&objects, "Ingress/default/slimfaas")?["spec"];
+    let hosts = json!(["faas.apps.example", "*.apps.example", "*.team.apps.example", "apps.example"]);
+    assert_eq!(
+        ingress["rules"].as_array().into_iter().flatten().map(|rule| rule["host"].clone()).collect::<Value>(),
+        hosts
+    );
+    assert_eq!(ingress["tls"][0]["hosts"], hosts);
+    let own = &find(&objects, "HTTPRoute/default/slimfaas")?["spec"];
+    assert_eq!(own["rules"][0]["matches"][0], json!({"path": {"type": "PathPrefix", "value": "/function"}}));
+    let functions = &find(&objects, "HTTPRoute/default/slimfaas-functions")?["spec"];
+    assert_eq!(functions["hostnames"], json!(["*.apps.example", "apps.example"]));
+    let env = &find(&objects, "StatefulSet/default/slimfaas")?["spec"]["template"]["spec"]["containers"][0]["env"];
+    let values_of = |name: &str| -> Value {
+        env.as_array()
+            .into_iter()
+            .flatten()
+            .filter(|entry| entry["name"] == name)
+            .map(|entry| entry["value"].clone())
+            .collect()
+    };
+    assert_eq!(values_of("SlimFaas__FunctionDomains"), json!(["apps.example"]));
+    assert_eq!(values_of("SlimFaas__AllowedHosts"), json!(["old.example,faas.apps.example,api.example"]));
+    Ok(())
+}
+
+#[test]
 fn the_chart_can_leave_replicas_to_an_autoscaler() -> Result<()> {
     let Some(renderer) = renderer("the_chart_can_leave_replicas_to_an_autoscaler") else { return Ok(()) };
     let objects = objects(&renderer.chart("default", &["replicas=null"])?)?;
@@ -564,6 +599,11 @@ fn the_chart_rejects_invalid_values() -> Result<()> {
         ("extraEnv[0].name=X,extraEnv[0].value=1", "at '/extraEnv/0/value'"),
         ("resources.limits.memory=256MB", "at '/resources/limits/memory'"),
         ("disruptionBudget.maxUnavailable=200%", "at '/disruptionBudget/maxUnavailable'"),
+        ("functionDomains={*.apps.example}", "at '/functionDomains/0'"),
+        ("functionDomains={apps.example},functionHosts={myapps.example}", "add its domain to functionDomains"),
+        ("functionDomains={apps.example},allowedHosts={.example}", "list the gateway's names one by one"),
+        ("functionDomains={example.com},functionHosts={slimfaas.example.com},ingress.enabled=true", "own name"),
+        ("httpRoute.enabled=true", "needs httpRoute.parentRefs"),
         ("spread.nodes=Always", "at '/spread/nodes'"),
         ("agent.enabled=true", "install the chart slimfaas-agent"),
     ] {

@@ -15,6 +15,14 @@ image:
 # Further namespaces whose functions are served, as /function/{name}.{namespace}/…. They must exist.
 namespaces: []
 
+# Domains whose host names belong to functions, which are served at NAME.DOMAIN (docs/web-applications.md). `ingress` and
+# `httpRoute` route *.DOMAIN.
+functionDomains: []
+# Names in these domains that the wildcard does not cover, such as the domain itself.
+functionHosts: []
+# Further names of the gateway, which no function can take. The hosts of `ingress` and `httpRoute` are added.
+allowedHosts: []
+
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
@@ -38,6 +46,13 @@ ingress:
     - {path: /wake-functions, pathType: Exact}
     - {path: /status-function, pathType: Prefix}
     - {path: /status-functions, pathType: Exact}
+
+# Routes of the Gateway API, instead of an Ingress. They use `ingress.paths` too.
+httpRoute:
+  enabled: false
+  # The Gateways to attach to, as in an HTTPRoute.
+  parentRefs: []
+  host: slimfaas.example.com
 
 persistence:
   # false: an emptyDir, whose queued requests are lost with the last pod. To change this, the size or the class of an

@@ -70,3 +70,60 @@ runAsNonRoot: true
 {{- end }}
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
+
+{{/*
+The gateway's own host names, separated by commas: those of `allowedHosts` and `extraEnv`, and those of its routes if a
+function could take them.
+*/}}
+{{- define "slimfaas.allowedHosts" -}}
+{{- $hosts := .Values.allowedHosts }}
+{{- $hasDomains := .Values.functionDomains }}
+{{- range .Values.extraEnv }}
+{{- $hasDomains = or $hasDomains (eq .name "SlimFaas__FunctionDomains") }}
+{{- if and (eq .name "SlimFaas__AllowedHosts") .value }}
+{{- $hosts = append $hosts .value }}
+{{- end }}
+{{- end }}
+{{- range $route := list .Values.ingress .Values.httpRoute }}
+{{- if and $hasDomains $route.enabled }}
+{{- $hosts = append $hosts (trimPrefix "*" $route.host) }}
+{{- end }}
+{{- end }}
+{{- join "," (uniq $hosts) }}
+{{- end }}
+
+{{/* The hosts of functions in an Ingress, whose wildcards match one label, as a JSON array. */}}
+{{- define "slimfaas.ingressFunctionHosts" -}}
+{{- $hosts := list }}
+{{- range $domain := .Values.functionDomains }}
+{{- $hosts = append $hosts (printf "*.%s" $domain) }}
+{{- range $.Values.namespaces }}
+{{- $hosts = append $hosts (printf "*.%s.%s" . $domain) }}
+{{- end }}
+{{- end }}
+{{- toJson (uniq (concat $hosts .Values.functionHosts)) }}
+{{- end }}
+
+{{/* Fails for function hosts that would lead to the gateway's own routes, and for domains that the gateway rejects. */}}
+{{- define "slimfaas.checkHosts" -}}
+{{- $own := splitList "," (include "slimfaas.allowedHosts" .) }}
+{{- range $host := .Values.functionHosts }}
+{{- $isWithin := false }}
+{{- range $.Values.functionDomains }}
+{{- $isWithin = or $isWithin (hasSuffix (printf ".%s" .) (printf ".%s" $host)) }}
+{{- end }}
+{{- if not $isWithin }}
+{{- fail (printf "functionHosts has %s, which would expose all routes of the gateway: add its domain to functionDomains" $host) }}
+{{- end }}
+{{- end }}
+{{- range $name := $own }}
+{{- range concat $.Values.functionHosts $.Values.functionDomains }}
+{{- if and (hasPrefix "." $name) (hasSuffix $name (printf ".%s" .)) }}
+{{- fail (printf "%s is for functions, but *%s is the gateway's: list the gateway's names one by one" . $name) }}
+{{- end }}
+{{- end }}
+{{- if has $name $.Values.functionHosts }}
+{{- fail (printf "functionHosts has the gateway's own name %s, which would expose all its routes: remove it" $name) }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,5 +1,6 @@
 {{- with .Values.ingress }}
 {{- if .enabled }}
+{{- $functionHosts := include "slimfaas.ingressFunctionHosts" $ | fromJsonArray }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
@@ -19,7 +20,7 @@ spec:
   {{- end }}
   {{- with .tlsSecret }}
   tls:
-    - hosts: [{{ $.Values.ingress.host | quote }}]
+    - hosts: {{ prepend $functionHosts $.Values.ingress.host | toJson }}
       secretName: {{ . | quote }}
   {{- end }}
   rules:
@@ -31,5 +32,11 @@ spec:
             pathType: {{ .pathType }}
             backend: {service: {name: slimfaas, port: {name: http}}}
           {{- end }}
+    {{- range $functionHosts }}
+    - host: {{ . | quote }}
+      http:
+        paths:
+          - {path: /, pathType: Prefix, backend: {service: {name: slimfaas, port: {name: http}}}}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -96,8 +96,17 @@ spec:
             {{- with .Values.namespaces }}
             - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
             {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
+            {{- include "slimfaas.checkHosts" . }}
+            {{- with .Values.functionDomains }}
+            - {name: SlimFaas__FunctionDomains, value: {{ join "," . | quote }}}
+            {{- end }}
+            {{- with include "slimfaas.allowedHosts" . }}
+            - {name: SlimFaas__AllowedHosts, value: {{ . | quote }}}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            {{- if not (and (eq .name "SlimFaas__AllowedHosts") .value) }}
+            {{- list . | toYaml | nindent 12 }}
+            {{- end }}
             {{- end }}
           readinessProbe:
             httpGet: {path: /ready, port: http}

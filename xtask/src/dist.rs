@@ -13,7 +13,7 @@ use crate::terminal::{line, progress};
 
 /// The training workload: calls of all sizes, and queued requests on one gateway and on three.
 const TRAINING: &[&str] = &[
-    "sync --only gateway --connections 1,16,64 --seconds 1 --rounds 1",
+    "sync --only gateway --connections 1,16 --seconds 1 --rounds 1",
     "queue --only gateway --nodes 1,3 --callers 1,64 --seconds 1 --rounds 1 --calls 50",
 ];
 

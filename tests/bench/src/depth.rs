@@ -63,6 +63,7 @@ pub(crate) fn run(options: &DepthOptions) -> Result<()> {
         addresses: gateways.ports.iter().copied().map(loopback).collect(),
         protocol: Protocol::Http {
             path: format!("/async-function/{NAME}/0"),
+            headers: String::new(),
             upload: BODY_BYTES,
             status: 202,
             download: 0,

@@ -1,5 +1,5 @@
 //! The function that benchmarks call. A path that ends in a number is answered with as many bytes, whatever the method
-//! and the body. One thread for each connection, and next to no work.
+//! and the body; in chunks below `/chunked`. One thread for each connection, and next to no work.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -30,7 +30,7 @@ pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'stati
 fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<()> {
     stream.set_nodelay(true)?;
     let (mut buffer, mut filled) = (vec![0; BUFFER_BYTES], 0);
-    let (mut response, mut response_body) = (response(0), 0);
+    let (mut response, mut response_body) = (response(0, false), (0, false));
     loop {
         match stream.read(&mut buffer[filled..]) {
             // Clients and proxies may reset connections when they end.
@@ -48,10 +48,11 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
         }
         let path = request.path.unwrap_or_default();
         let bytes = path.rsplit('/').next().unwrap_or_default().parse().unwrap_or(0);
+        let is_chunked = path.starts_with("/chunked/");
         on_call(Instant::now());
         filled = 0;
-        if bytes != response_body {
-            (response, response_body) = (self::response(bytes), bytes);
+        if (bytes, is_chunked) != response_body {
+            (response, response_body) = (self::response(bytes, is_chunked), (bytes, is_chunked));
         }
         if stream.write_all(&response).is_err() {
             return Ok(());
@@ -59,9 +60,11 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
     }
 }
 
-fn response(body: usize) -> Vec<u8> {
-    let mut bytes =
-        format!("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: {body}\r\n\r\n").into_bytes();
-    bytes.resize(bytes.len() + body, b'x');
-    bytes
+fn response(bytes: usize, is_chunked: bool) -> Vec<u8> {
+    const START: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n";
+    let body = "x".repeat(bytes);
+    match is_chunked {
+        true => format!("{START}transfer-encoding: chunked\r\n\r\n{bytes:x}\r\n{body}\r\n0\r\n\r\n").into_bytes(),
+        false => format!("{START}content-length: {bytes}\r\n\r\n{body}").into_bytes(),
+    }
 }

@@ -39,7 +39,13 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
     gateway.wait_until(|| Ok(request(port, "GET", PATH, "")?.status == 200))?;
     let load = BenchLoad {
         addresses: vec![loopback(port)],
-        protocol: Protocol::Http { path: PATH.to_owned(), upload: 0, status: 200, download: 64 },
+        protocol: Protocol::Http {
+            path: PATH.to_owned(),
+            headers: String::new(),
+            upload: 0,
+            status: 200,
+            download: 64,
+        },
         connections: 1,
         window: 1,
         warmup: Duration::from_secs(1),

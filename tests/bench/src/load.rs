@@ -14,16 +14,23 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use xtask::interrupts;
 
+use crate::http2::{self, ServerFrame};
 use crate::process::{TIMEOUT, head_length};
 
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
 
+/// The header with which each request gets a connection of its own.
+pub(crate) const CONNECTION_CLOSE: &str = "connection: close\r\n";
+
 /// The request to send and the response to expect.
 #[derive(Clone)]
 pub(crate) enum Protocol {
     /// Sends `GET`, or `POST` with `upload` bytes; expects `status` and `download` bytes.
-    Http { path: String, upload: usize, status: u16, download: usize },
+    /// `headers` are complete lines; without `Host`, the server's address is sent.
+    Http { path: String, headers: String, upload: usize, status: u16, download: usize },
+    /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download` bytes.
+    Http2 { path: String, download: usize },
     /// Publishes to a subject of JetStream, which acknowledges on the reply subject.
     Nats { subject: &'static str, upload: usize },
     /// `XADD` to a stream; with `replicated`, also `WAIT` for one replica.
@@ -35,7 +42,7 @@ pub(crate) struct BenchLoad {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) protocol: Protocol,
     pub(crate) connections: usize,
-    /// Requests in flight on each connection; more than one only with NATS.
+    /// Requests in flight on each connection; more than one only with NATS and HTTP/2.
     pub(crate) window: usize,
     pub(crate) warmup: Duration,
     pub(crate) period: Duration,
@@ -56,9 +63,7 @@ impl BenchLoad {
         let mut connections = Vec::new();
         for (number, address) in (0..self.connections).zip(self.addresses.iter().cycle()) {
             let mut connection = LoadConnection::open(&self.protocol, *address, number)?;
-            // Edge-triggered: no further system calls to change what is watched.
-            let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
-            epoll::add(&epoll, &connection.stream, EventData::new_u64(number as u64), flags)?;
+            connection.register(&epoll, number as u64)?;
             (0..self.window).for_each(|_| connection.begin());
             connections.push(connection);
         }
@@ -88,13 +93,27 @@ fn run_for(epoll: &OwnedFd, connections: &mut [LoadConnection], period: Duration
                     histogram.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
                 }
             })?;
+            if connection.closes && connection.started.is_empty() {
+                connection.begin();
+                connection.stream = connect(connection.address)?;
+                connection.register(epoll, event.data.u64())?;
+            }
         }
     }
     Ok(Latencies { histogram, elapsed: start.elapsed() })
 }
 
+fn connect(address: SocketAddr) -> Result<TcpStream> {
+    let stream = TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
 struct LoadConnection {
     stream: TcpStream,
+    address: SocketAddr,
+    /// The connection is replaced after each answer.
+    closes: bool,
     protocol: Protocol,
     request: Vec<u8>,
     /// Start of each request without an answer.
@@ -103,31 +122,43 @@ struct LoadConnection {
     unsent: usize,
     /// Bytes sent of the first such request.
     sent: usize,
-    /// NATS closes connections that do not answer its `PING`.
-    owes_pong: bool,
+    /// The answer to a `PING` of NATS or to the settings of HTTP/2, which is sent between two requests.
+    owed: Vec<u8>,
+    /// Bytes of HTTP/2 bodies that have arrived and belong to no complete response yet.
+    body_bytes: usize,
     received: Vec<u8>,
     filled: usize,
 }
 
 impl LoadConnection {
     fn open(protocol: &Protocol, address: SocketAddr, number: usize) -> Result<Self> {
-        let mut stream = TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
-        stream.set_nodelay(true)?;
-        if matches!(protocol, Protocol::Nats { .. }) {
-            nats_subscribe(&mut stream, &nats_inbox(number))?;
+        let mut stream = connect(address)?;
+        match protocol {
+            Protocol::Nats { .. } => nats_subscribe(&mut stream, &nats_inbox(number))?,
+            Protocol::Http2 { .. } => stream.write_all(&http2::preface())?,
+            Protocol::Http { .. } | Protocol::Redis { .. } => {}
         }
-        stream.set_nonblocking(true)?;
         Ok(Self {
             stream,
+            address,
+            closes: matches!(protocol, Protocol::Http { headers, .. } if headers.contains(CONNECTION_CLOSE)),
             protocol: protocol.clone(),
             request: protocol.request(address, number),
             started: VecDeque::new(),
             unsent: 0,
             sent: 0,
-            owes_pong: false,
+            owed: Vec::new(),
+            body_bytes: 0,
             received: vec![0; BUFFER_BYTES],
             filled: 0,
         })
+    }
+
+    fn register(&self, epoll: &OwnedFd, number: u64) -> Result<()> {
+        self.stream.set_nonblocking(true)?;
+        // Edge-triggered: no further system calls to change what is watched.
+        let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
+        Ok(epoll::add(epoll, &self.stream, EventData::new_u64(number), flags)?)
     }
 
     fn begin(&mut self) {
@@ -150,13 +181,25 @@ impl LoadConnection {
             while let Some((length, message)) = self.protocol.parse(&self.received[start..self.filled])? {
                 start += length;
                 match message {
-                    LoadMessage::Answer => {
-                        on_answer(self.started.pop_front().context("an answer without a request")?.elapsed());
-                        self.begin();
+                    LoadMessage::Answer => {}
+                    LoadMessage::Body { bytes, of_complete } => {
+                        self.body_bytes += bytes;
+                        let Some(expected) = of_complete else { continue };
+                        self.body_bytes = self.body_bytes.checked_sub(expected).context("a body is too short")?;
                     }
-                    LoadMessage::Ping => self.owes_pong = true,
-                    LoadMessage::Other => {}
+                    LoadMessage::Ping => {
+                        let is_nats = matches!(self.protocol, Protocol::Nats { .. });
+                        self.owed = if is_nats { b"PONG\r\n".to_vec() } else { http2::settings_ack() };
+                        continue;
+                    }
+                    LoadMessage::Other => continue,
                 }
+                on_answer(self.started.pop_front().context("an answer without a request")?.elapsed());
+                if self.closes {
+                    self.filled = 0;
+                    return Ok(());
+                }
+                self.begin();
             }
             self.received.copy_within(start..self.filled, 0);
             self.filled -= start;
@@ -169,8 +212,11 @@ impl LoadConnection {
 
     fn send(&mut self) -> Result<()> {
         while self.unsent > 0 {
-            if self.sent == 0 && std::mem::take(&mut self.owes_pong) {
-                self.stream.write_all(b"PONG\r\n")?;
+            if self.sent == 0 {
+                self.stream.write_all(&std::mem::take(&mut self.owed))?;
+                if matches!(self.protocol, Protocol::Http2 { .. }) {
+                    http2::next_stream(&mut self.request);
+                }
             }
             match self.stream.write(&self.request[self.sent..]) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
@@ -187,8 +233,14 @@ impl LoadConnection {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LoadMessage {
     Answer,
+    /// A part of an HTTP/2 body. If it is the last, `of_complete` is the length that the body must have.
+    Body {
+        bytes: usize,
+        of_complete: Option<usize>,
+    },
+    /// A message that the client must acknowledge.
     Ping,
-    /// Information between NATS servers and clients.
+    /// A message that needs no action.
     Other,
 }
 
@@ -196,13 +248,15 @@ impl Protocol {
     /// The request of the connection with this number.
     fn request(&self, address: SocketAddr, connection: usize) -> Vec<u8> {
         match self {
-            Self::Http { path, upload: 0, .. } => {
-                format!("GET {path} HTTP/1.1\r\nhost: {address}\r\n\r\n").into_bytes()
-            }
-            Self::Http { path, upload, .. } => {
-                let head = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\ncontent-length: {upload}\r\n\r\n");
+            Self::Http { path, headers, upload, .. } => {
+                let host = if headers.starts_with("host:") { String::new() } else { format!("host: {address}\r\n") };
+                let head = match upload {
+                    0 => format!("GET {path} HTTP/1.1\r\n{host}{headers}\r\n"),
+                    _ => format!("POST {path} HTTP/1.1\r\n{host}{headers}content-length: {upload}\r\n\r\n"),
+                };
                 [head.as_bytes(), &vec![b'u'; *upload]].concat()
             }
+            Self::Http2 { path, .. } => http2::request(&address.to_string(), path),
             Self::Nats { subject, upload } => nats_publish(subject, &nats_inbox(connection), &vec![b'u'; *upload]),
             Self::Redis { key, upload, replicated } => {
                 let mut add = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &vec![b'u'; *upload]]);
@@ -218,17 +272,32 @@ impl Protocol {
     fn parse(&self, bytes: &[u8]) -> Result<Option<(usize, LoadMessage)>> {
         let length = match self {
             Self::Nats { .. } => return nats_parse(bytes),
+            Self::Http2 { download, .. } => {
+                let message = |frame| match frame {
+                    ServerFrame::Data(bytes, is_last) => {
+                        LoadMessage::Body { bytes, of_complete: is_last.then_some(*download) }
+                    }
+                    ServerFrame::Settings => LoadMessage::Ping,
+                    ServerFrame::Other => LoadMessage::Other,
+                };
+                return Ok(http2::parse(bytes)?.map(|(length, frame)| (length, message(frame))));
+            }
             Self::Http { status, download, .. } => {
                 let mut headers = [httparse::EMPTY_HEADER; 32];
                 let mut response = httparse::Response::new(&mut headers);
                 let httparse::Status::Complete(head) = response.parse(bytes)? else { return Ok(None) };
-                let length = head_length(response.headers)?;
+                let (mut length, mut end) = (head_length(response.headers)?, head + download);
+                if length.is_none() {
+                    // The chunks of the benchmark's function consist of `x`.
+                    let Some(chunks) = bytes[head..].strip_suffix(b"\r\n0\r\n\r\n") else { return Ok(None) };
+                    (length, end) = (Some(chunks.iter().filter(|byte| **byte == b'x').count()), bytes.len());
+                }
                 ensure!(
                     response.code == Some(*status) && length == Some(*download),
                     "expected status {status} and {download} bytes, received {}",
                     String::from_utf8_lossy(&bytes[..head])
                 );
-                head + download
+                end
             }
             Self::Redis { replicated, .. } => {
                 let Some((line, end)) = first_line(bytes)? else { return Ok(None) };
@@ -320,7 +389,7 @@ mod tests {
 
     #[test]
     fn verifies_every_answer() {
-        let http = Protocol::Http { path: String::new(), upload: 0, status: 200, download: 5 };
+        let http = Protocol::Http { path: String::new(), headers: String::new(), upload: 0, status: 200, download: 5 };
         check(&http, "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello", Ok(LoadMessage::Answer));
         check(&http, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nhell", Err(()));
         check(&http, "HTTP/1.1 503 No\r\ncontent-length: 5\r\n\r\nhello", Err(()));

@@ -10,6 +10,7 @@ mod depth;
 mod events;
 mod function;
 mod gateways;
+mod http2;
 mod idle;
 mod instructions;
 mod load;

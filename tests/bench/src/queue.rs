@@ -139,7 +139,7 @@ fn load(target: &BenchTarget, callers: usize, nodes: usize, period: Duration) ->
     let protocol = match target.name {
         "gateway" => {
             let path = "/async-function/silent/0".to_owned();
-            Protocol::Http { path, upload: BODY_BYTES, status: 202, download: 0 }
+            Protocol::Http { path, headers: String::new(), upload: BODY_BYTES, status: 202, download: 0 }
         }
         "redis" => {
             // It keeps everything in memory.

@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use xtask::binaries::{Build, gateway_binary};
 use xtask::packages;
 
-use crate::load::{BenchLoad, Protocol};
+use crate::load::{BenchLoad, CONNECTION_CLOSE, Protocol};
 use crate::measure::{BenchTarget, compare, memory, print_table, write_json};
 use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 
@@ -18,9 +18,70 @@ const WARMUP: Duration = Duration::from_millis(700);
 /// Delay before idle memory is read.
 const SETTLE: Duration = Duration::from_secs(1);
 const LARGE: usize = 64 * 1024;
-/// Name, bytes of the request's and of the response's body.
-const SHAPES: &[(&str, usize, usize)] =
-    &[("GET, 64 bytes down", 0, 64), ("GET, 64 KiB down", 0, LARGE), ("POST, 64 KiB up, 64 bytes down", LARGE, 64)];
+/// The gateway's domain for functions.
+const DOMAIN: &str = "apps.example";
+
+/// Chromium's headers for a page with a session, without the cookie's value.
+const BROWSER_HEADERS: &str = "connection: keep-alive\r\n\
+    sec-ch-ua: \"Chromium\";v=\"140\", \"Not=A?Brand\";v=\"24\"\r\nsec-ch-ua-mobile: ?0\r\nsec-ch-ua-platform: \"Linux\"\r\n\
+    upgrade-insecure-requests: 1\r\n\
+    user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36\r\n\
+    accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,image/apng,*/*;q=0.8\r\n\
+    sec-fetch-site: same-origin\r\nsec-fetch-mode: navigate\r\nsec-fetch-user: ?1\r\nsec-fetch-dest: document\r\n\
+    referer: https://shop.example/catalog\r\naccept-encoding: gzip, deflate, br, zstd\r\naccept-language: en-US,en;q=0.9\r\n\
+    cookie: session=";
+/// Size in bytes of these headers with the cookie's value.
+const BROWSER_BYTES: usize = 2048;
+
+/// A kind of request. Unless its description says otherwise, it is a GET for 64 bytes on a persistent connection.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Shape {
+    /// GET, 64 bytes down
+    Small,
+    /// GET, 64 KiB down
+    Download,
+    /// POST, 64 KiB up
+    Upload,
+    /// POST, 1 KiB up
+    Post,
+    /// GET, chunked response
+    Chunked,
+    /// GET, %20 in the path
+    Encoded,
+    /// GET, host routing
+    Host,
+    /// GET, 2 KB of browser headers
+    Browser,
+    /// GET, a new connection per request
+    Connect,
+    /// GET, HTTP/2
+    Http2,
+    /// GET, HTTP/2 with 8 streams per connection
+    Multiplexed,
+}
+
+impl Shape {
+    fn description(self) -> String {
+        self.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
+    }
+
+    fn protocol(self, target: &str) -> Protocol {
+        let download = if self == Self::Download { LARGE } else { 64 };
+        let (mut path, mut headers, mut upload) = (path(target, "", download), String::new(), 0);
+        match self {
+            Self::Small | Self::Download => {}
+            Self::Upload => upload = LARGE,
+            Self::Post => upload = 1024,
+            Self::Chunked => path = self::path(target, "/chunked", download),
+            Self::Encoded => path = self::path(target, "/annual%20report", download),
+            Self::Host => (path, headers) = (format!("/{download}"), format!("host: bench.{DOMAIN}\r\n")),
+            Self::Browser => headers = format!("{BROWSER_HEADERS:c<BROWSER_BYTES$}\r\n"),
+            Self::Connect => CONNECTION_CLOSE.clone_into(&mut headers),
+            Self::Http2 | Self::Multiplexed => return Protocol::Http2 { path, download },
+        }
+        Protocol::Http { path, headers, upload, status: 200, download }
+    }
+}
 
 #[derive(Args)]
 pub(crate) struct SyncOptions {
@@ -36,6 +97,9 @@ pub(crate) struct SyncOptions {
     /// Targets to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "direct,nginx,haproxy,gateway")]
     only: Vec<Proxy>,
+    /// Kinds of request; all by default
+    #[arg(long, value_enum, value_delimiter = ',')]
+    shapes: Vec<Shape>,
     /// Concurrent connections
     #[arg(long, value_delimiter = ',', default_value = "1,16,64")]
     connections: Vec<usize>,
@@ -70,11 +134,15 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     let (function, port) = start_function(scratch.path())?;
     let mut function = Some(function);
     let mut targets = Vec::new();
+    // Before version 1.25, nginx serves HTTP/2 without TLS on a port of its own only.
+    let nginx_http2 = free_port()?;
     for proxy in &options.only {
         let (name, process, own_port) = match proxy {
             // Its CPU time and memory are the function's.
             Proxy::Direct => ("direct", function.take().context("`direct` is listed twice")?, port),
-            Proxy::Nginx => start_proxy("nginx", scratch.path(), |own| nginx(scratch.path(), own, port, cores))?,
+            Proxy::Nginx => {
+                start_proxy("nginx", scratch.path(), |own| nginx(scratch.path(), [own, nginx_http2], port, cores))?
+            }
             Proxy::Haproxy => start_proxy("haproxy", scratch.path(), |own| haproxy(scratch.path(), own, port, cores))?,
             Proxy::Gateway => start_gateway("gateway", scratch.path(), port, cores, &[])?,
             Proxy::GatewayLimited => {
@@ -99,39 +167,39 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     let idle = |target: &BenchTarget| Ok(vec![target.name.to_owned(), format!("{:.1}", memory(&target.processes[0])?)]);
     let idle = targets.iter().map(idle).collect::<Result<Vec<_>>>()?;
     let mut cases = Vec::new();
-    for (shape, upload, download) in SHAPES {
-        for connections in &options.connections {
-            cases.extend(compare(
-                &format!("{shape}, {connections} connection(s)"),
-                options.rounds,
-                &mut targets,
-                |target| {
-                    Ok(Some(BenchLoad {
-                        addresses: target.addresses.clone(),
-                        protocol: Protocol::Http {
-                            path: path(target.name, *download),
-                            upload: *upload,
-                            status: 200,
-                            download: *download,
-                        },
-                        connections: *connections,
-                        window: 1,
-                        warmup: WARMUP,
-                        period: Duration::from_secs_f64(options.seconds),
-                        requests: u64::MAX,
-                    }))
-                },
-            )?);
+    for shape in if options.shapes.is_empty() { Shape::value_variants() } else { &options.shapes } {
+        for &connections in &options.connections {
+            let load = |target: &BenchTarget| {
+                let protocol = shape.protocol(target.name);
+                let addresses = match (&protocol, target.name) {
+                    (Protocol::Http2 { .. }, "direct") => return Ok(None),
+                    (Protocol::Http2 { .. }, "nginx") => vec![loopback(nginx_http2)],
+                    _ => target.addresses.clone(),
+                };
+                let window = if *shape == Shape::Multiplexed { 8 } else { 1 };
+                let period = Duration::from_secs_f64(options.seconds);
+                Ok(Some(BenchLoad {
+                    addresses,
+                    protocol,
+                    connections,
+                    window,
+                    warmup: WARMUP,
+                    period,
+                    requests: u64::MAX,
+                }))
+            };
+            let table = format!("{}, {connections} connection(s)", shape.description());
+            cases.extend(compare(&table, options.rounds, &mut targets, load)?);
         }
     }
     print_table("Memory when idle", &["target", "RSS MiB"], &idle);
     write_json(options.json.as_deref(), &cases)
 }
 
-/// Returns the path whose response has `bytes` bytes.
-fn path(target: &str, bytes: usize) -> String {
+/// Returns the path below `directory` whose response has `bytes` bytes.
+fn path(target: &str, directory: &str, bytes: usize) -> String {
     let prefix = if target.starts_with("gateway") { "/function/bench" } else { "" };
-    format!("{prefix}/{bytes}")
+    format!("{prefix}{directory}/{bytes}")
 }
 
 /// Starts a proxy and waits for its first response. `command` gets the port to listen on.
@@ -142,11 +210,11 @@ fn start_proxy(
 ) -> Result<(&'static str, BenchProcess, u16)> {
     let port = free_port()?;
     let mut process = BenchProcess::start(name, dir, &mut command(port)?)?;
-    process.wait_until(|| Ok(request(port, "GET", &path(name, 64), "")?.status == 200))?;
+    process.wait_until(|| Ok(request(port, "GET", &path(name, "", 64), "")?.status == 200))?;
     Ok((name, process, port))
 }
 
-fn nginx(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
+fn nginx(dir: &Path, [port, http2]: [u16; 2], function: u16, cores: usize) -> Result<Command> {
     ensure!(packages::find("nginx").is_some(), "nginx is not installed; install it or use --only");
     let at = dir.display();
     // As root, nginx would run its workers as a user that cannot read the directory.
@@ -178,6 +246,7 @@ http {{
     }}
     server {{
         listen 127.0.0.1:{port} reuseport;
+        listen 127.0.0.1:{http2} reuseport http2;
         location / {{
             proxy_pass http://function;
             proxy_http_version 1.1;
@@ -235,7 +304,7 @@ fn traces(share: &str, function: u16) -> [(&'static str, String); 3] {
 pub(crate) fn gateway_settings(command: &mut Command, port: u16, function: u16, cores: usize) {
     let functions = r#"{"Functions":[{"Name":"bench"}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
     command.arg("gateway").env("SlimFaas__Store__Directory", "none");
-    command.env("MOCK_KUBERNETES_FUNCTIONS", functions);
+    command.env("MOCK_KUBERNETES_FUNCTIONS", functions).env("SlimFaas__FunctionDomains", DOMAIN);
     command.env("BASE_FUNCTION_URL", format!("http://127.0.0.1:{function}"));
     command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__TrafficThreads", cores.to_string());
 }

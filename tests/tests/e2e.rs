@@ -20,6 +20,7 @@ mod e2e {
     mod pods;
     mod release;
 
+    mod applications;
     mod asynchronous;
     mod bad_manifests;
     mod cold_starts;

@@ -23,8 +23,8 @@ struct FastApi {
 impl FastApi {
     /// Returns `None` if the test is skipped.
     fn start(test: &str) -> Result<Option<Self>> {
-        let found = tools::find("uvicorn-fastapi");
-        let Ok(uvicorn) = found.inspect_err(|missing| require::skip_or_fail("fastapi", test, missing)) else {
+        let found = tools::find("python-applications");
+        let Ok(python) = found.inspect_err(|missing| require::skip_or_fail("fastapi", test, missing)) else {
             return Ok(None);
         };
         let dir = Scratch::new("fastapi")?;
@@ -32,7 +32,7 @@ impl FastApi {
         std::fs::write(&journal, "")?;
         std::fs::write(dir.path().join("handlers.py"), include_str!("fastapi/handlers.py"))?;
         let function = json!({
-            "command": [uvicorn, "--app-dir", dir.path(), "--port", "{port}", "handlers:app"],
+            "command": [python, "-m", "uvicorn", "--app-dir", dir.path(), "--port", "{port}", "handlers:app"],
             "environment": {"JOURNAL": journal},
             "annotations": {
                 "SlimFaas/Function": "true",

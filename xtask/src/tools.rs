@@ -85,7 +85,7 @@ pub fn install_all() -> Result<()> {
     }
     install("axe.js", &sources.join("axe"), install_axe)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
-    install("uvicorn-fastapi", &sources.join("fastapi"), install_fastapi)?;
+    install("python-applications", &sources.join("applications"), install_applications)?;
     install("wstest", &sources.join("autobahn"), build_autobahn).map(drop)
 }
 
@@ -157,14 +157,17 @@ fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
     Ok(packages)
 }
 
-/// Installs `binary`, which runs uvicorn with FastAPI on its module path.
-fn install_fastapi(binary: &Path) -> Result<()> {
+/// Installs `binary`, which runs Python with the web applications and their clients on its module path.
+fn install_applications(binary: &Path) -> Result<()> {
     // The interpreter itself: tests run it without `PATH`, where a version manager's shim fails.
     let python = packages::output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]))?;
     let python = python.trim();
-    let packages = pip_install(Path::new(python), &repository().join("xtask/tools/fastapi"), "fastapi")
-        .context("FastAPI needs Python 3.11 or later with pip")?;
-    let script = format!("#!/bin/sh\nexport PYTHONPATH='{}'\nexec '{python}' -m uvicorn \"$@\"\n", packages.display());
+    let packages = pip_install(Path::new(python), &repository().join("xtask/tools/applications"), "applications")
+        .context("the web applications need Python 3.11 or later with pip")?;
+    let script = format!(
+        "#!/bin/sh\nexport PYTHONPATH='{}'${{PYTHONPATH:+:$PYTHONPATH}}\nexec '{python}' -B \"$@\"\n",
+        packages.display()
+    );
     fs::write(binary, script)?;
     fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     Ok(())

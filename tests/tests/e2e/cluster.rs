@@ -15,7 +15,7 @@ use slimfaas_tests::http1;
 use slimfaas_tests::require::skip_or_fail;
 
 /// Maximum wait for a change in the cluster, generous enough for a busy machine.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 /// Environment variable with the path of the API server's audit log, which has one JSON object per line.
 pub(super) const AUDIT_LOG: &str = "SLIMFAAS_AUDIT_LOG";
 /// Bounds of the pause between two polls.

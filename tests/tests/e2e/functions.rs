@@ -1,6 +1,10 @@
 //! Manifests of example functions, as their owners would write them.
 
 use std::fmt::Write;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
 
 /// A workload of one container of the example image.
 pub(super) struct Workload<'a> {
@@ -55,7 +59,7 @@ impl Workload<'_> {
         yaml += "        example.com/owner: tests\n";
         for (key, value) in self.annotations {
             // JSON strings are YAML strings.
-            writeln!(yaml, "        {key}: {}", serde_json::Value::from(*value)).expect("writing to a string");
+            writeln!(yaml, "        {key}: {}", Value::from(*value)).expect("writing to a string");
         }
         yaml += &format!(
             "    spec:\n      terminationGracePeriodSeconds: 10\n      containers:\n      - name: main\n        \
@@ -80,4 +84,19 @@ impl Workload<'_> {
         }
         yaml + "---\n"
     }
+}
+
+/// Returns the spec of a pod whose `container` runs a `tool` of this machine, which may need further `directories`.
+pub(super) fn with_host_directories(mut container: Value, tool: &Path, directories: &[&str]) -> Result<Value> {
+    let tools = tool.parent().and_then(Path::parent).and_then(Path::to_str).context("a tool is in a directory")?;
+    let mut all = vec!["/usr", "/bin", "/lib", "/lib64", "/etc", tools];
+    all.extend(directories.iter().filter(|dir| !Path::new(dir).starts_with("/usr")));
+    let named = || all.iter().enumerate().map(|(at, dir)| (format!("v{at}"), dir));
+    container["image"] = json!("slimfaas-example:dev");
+    container["imagePullPolicy"] = json!("Never");
+    container["securityContext"] = json!({"runAsUser": 0});
+    container["volumeMounts"] =
+        named().map(|(name, dir)| json!({"name": name, "mountPath": dir, "readOnly": true})).collect();
+    let volumes: Value = named().map(|(name, dir)| json!({"name": name, "hostPath": {"path": dir}})).collect();
+    Ok(json!({"containers": [container], "volumes": volumes}))
 }

@@ -6,6 +6,7 @@ use slimfaas_tests::tools;
 
 use super::cluster::{TIMEOUT, wait};
 use super::fixture::{Fixture, Install, repository};
+use super::functions::with_host_directories;
 
 /// Script that formats the broker's storage and starts the broker, as the example's image does.
 const BROKER: &str = r#"
@@ -20,6 +21,7 @@ listener.security.protocol.map=$KAFKA_LISTENER_SECURITY_PROTOCOL_MAP
 offsets.topic.replication.factor=$KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR
 auto.create.topics.enable=$KAFKA_AUTO_CREATE_TOPICS_ENABLE
 log.dirs=/tmp/data
+initial.broker.registration.timeout.ms=600000
 END
 "$0" kafka.tools.StorageTool format -t MkU3OEVBNTcwNTJENDM2Qg -c /tmp/server.properties
 exec "$0" kafka.Kafka /tmp/server.properties
@@ -35,7 +37,10 @@ fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
     fixture.apply(&example)?;
     fixture.apply(&connector)?;
     fixture.kubectl(&["patch", "deployment", "kafka", "--patch", &broker()?.to_string()])?;
-    wait("the broker is ready", TIMEOUT, || Ok(is_ready(&fixture, "kafka")?.then_some(())))?;
+    wait("the broker is ready", TIMEOUT, || Ok(is_ready(&fixture, "kafka")?.then_some(()))).with_context(|| {
+        let output = |arguments: &[&str]| fixture.kubectl(arguments).unwrap_or_default();
+        output(&["describe", "pods", "--selector=app=kafka"]) + &output(&["logs", "deployment/kafka", "--tail=20"])
+    })?;
     fixture.wait_replicas("deployment", "checkout", 0, TIMEOUT)?;
     let produce = format!(
         "echo '{{\"order\": 7}}' | '{}' org.apache.kafka.tools.ConsoleProducer --bootstrap-server kafka:9092 --topic orders",
@@ -63,17 +68,11 @@ fn is_ready(fixture: &Fixture, name: &str) -> Result<bool> {
 /// Returns the patch with which the broker's Deployment runs without its image.
 fn broker() -> Result<Value> {
     let binary = tools::find("kafka")?;
-    let tools = binary.parent().and_then(|bin| bin.parent()).context("it is in a directory")?.display().to_string();
-    let dirs = ["/usr", "/bin", "/lib", "/lib64", "/etc", &tools];
-    let each = |make: fn(usize, &str) -> Value| -> Vec<Value> {
-        dirs.iter().enumerate().map(|(at, dir)| make(at, dir)).collect()
-    };
-    let volumes = each(|at, dir| json!({"name": format!("v{at}"), "hostPath": {"path": dir}}));
-    let mounts = each(|at, dir| json!({"name": format!("v{at}"), "mountPath": dir, "readOnly": true}));
     let container = json!({
-        "name": "kafka", "image": "slimfaas-example:dev", "imagePullPolicy": "Never",
-        "command": ["/bin/sh", "-euc", BROKER, binary.display().to_string()],
-        "volumeMounts": mounts,
+        "name": "kafka", "command": ["/bin/sh", "-euc", BROKER, binary],
+        // On saturated CPUs a pod runs in proportion to its request. These options halve the work of a JVM's start.
+        "resources": {"requests": {"cpu": "500m"}},
+        "env": [{"name": "KAFKA_OPTS", "value": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xverify:none"}],
     });
-    Ok(json!({"spec": {"template": {"spec": {"containers": [container], "volumes": volumes}}}}))
+    Ok(json!({"spec": {"template": {"spec": with_host_directories(container, &binary, &[])?}}}))
 }

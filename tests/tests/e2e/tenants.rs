@@ -5,6 +5,8 @@ mod probes;
 mod setup;
 mod starts;
 
+pub(super) use self::setup::deploy_traefik;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

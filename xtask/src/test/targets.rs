@@ -13,6 +13,7 @@ pub(super) const SUITES: &[&str] = &[
     "compat",
     "protocol",
     "fastapi",
+    "applications",
     "dashboard",
     "manifests",
     "promql",

@@ -80,25 +80,10 @@ impl Tenants {
         let client = deployment("client", second, &json!({}));
         self.rival.apply(&list(&[function("catalog", first, catalog), client, impostor]))?;
 
-        self.deploy_traefik()?;
+        deploy_traefik(&self.shop, first)?;
         self.deploy_prometheus()?;
         self.shop.agents().wait_ready()?;
         self.wait_gateways()
-    }
-
-    fn deploy_traefik(&self) -> Result<()> {
-        self.shop.apply(include_str!("traefik.yaml"))?;
-        let mut traefik = host_program(&self.shop, "traefik", &self.nodes[0])?;
-        let pod = &mut traefik["spec"]["template"]["spec"];
-        pod["serviceAccountName"] = json!("traefik");
-        pod["containers"][0]["args"] = json!([
-            "--global.checknewversion=false",
-            "--entrypoints.web.address=:5000",
-            "--serverstransport.forwardingtimeouts.dialtimeout=2s",
-            "--providers.kubernetesingress.disableclusterscoperesources=true",
-            format!("--providers.kubernetesingress.namespaces={}", self.shop.namespace),
-        ]);
-        self.shop.apply(&traefik.to_string())
     }
 
     fn deploy_prometheus(&self) -> Result<()> {
@@ -168,6 +153,22 @@ impl Tenants {
             Ok(Some(()))
         })
     }
+}
+
+/// Deploys Traefik on `node`, for the Ingresses of the tenant. Its Service has port 5000.
+pub(crate) fn deploy_traefik(tenant: &Fixture, node: &str) -> Result<()> {
+    tenant.apply(include_str!("traefik.yaml"))?;
+    let mut traefik = host_program(tenant, "traefik", node)?;
+    let pod = &mut traefik["spec"]["template"]["spec"];
+    pod["serviceAccountName"] = json!("traefik");
+    pod["containers"][0]["args"] = json!([
+        "--global.checknewversion=false",
+        "--entrypoints.web.address=:5000",
+        "--serverstransport.forwardingtimeouts.dialtimeout=2s",
+        "--providers.kubernetesingress.disableclusterscoperesources=true",
+        format!("--providers.kubernetesingress.namespaces={}", tenant.namespace),
+    ]);
+    tenant.apply(&traefik.to_string())
 }
 
 /// Waits for the ready pod of a workload.

@@ -194,8 +194,9 @@ fn web_pages_cannot_use_the_gateway_of_a_laptop() -> Result<()> {
     let listed = send(&gateway, "POST", "/job/report", "Origin: http://frontend.example:5173\r\n", "{}")?;
     let allowed = listed.header("access-control-allow-origin");
     assert_eq!((listed.status, allowed), (202, Some("http://frontend.example:5173")));
-    for host in ["127.0.0.1:1", "[::1]", "app.localhost"] {
-        assert_eq!(send_to(&gateway, host, "GET", "/status-functions", "", "")?.status, 200, "{host}");
+    // Names below `localhost` belong to functions.
+    for (host, status) in [("127.0.0.1:1", 200), ("[::1]", 200), ("localhost", 200), ("app.localhost", 404)] {
+        assert_eq!(send_to(&gateway, host, "GET", "/status-functions", "", "")?.status, status, "{host}");
     }
     Ok(())
 }

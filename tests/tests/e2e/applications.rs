@@ -42,7 +42,11 @@ fn socket_io_and_mcp_work_behind_traefik() -> Result<()> {
     };
     let interpreter = run(&["-c", "import sys; print(sys.base_prefix)"])?;
     let sources = repository().join("tests/tests/applications").display().to_string();
-    for (name, affinity) in [("chat", "Cookie"), ("tools", "Header:Mcp-Session-Id")] {
+    // Traefik forwards WebSockets only with `http`. With that, on saturated CPUs, it can abort the streamed response
+    // to a POST (traefik/traefik#10381).
+    for (name, affinity, scheme) in [("chat", "Cookie", "http"), ("tools", "Header:Mcp-Session-Id", "h2c")] {
+        let scheme = format!("traefik.ingress.kubernetes.io/service.serversscheme={scheme}");
+        fixture.kubectl(&["annotate", "--overwrite", "service/slimfaas", &scheme])?;
         let container = json!({
             "name": "main", "command": [python, format!("{sources}/{name}.py"), "8080", "0.0.0.0"],
             "ports": [{"containerPort": 8080}], "resources": {"requests": {"cpu": "200m"}},

@@ -161,6 +161,8 @@ pub(crate) fn deploy_traefik(tenant: &Fixture, node: &str) -> Result<()> {
     let mut traefik = host_program(tenant, "traefik", node)?;
     let pod = &mut traefik["spec"]["template"]["spec"];
     pod["serviceAccountName"] = json!("traefik");
+    // Without a request, a pod hardly runs on saturated CPUs.
+    pod["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
     pod["containers"][0]["args"] = json!([
         "--global.checknewversion=false",
         "--entrypoints.web.address=:5000",

@@ -43,6 +43,9 @@ def chat():
 
 
 def tools():
+    # The SDK would import this in the middle of a session. On a busy machine, that blocks the event loop for longer
+    # than a proxy waits for a request's headers.
+    import jsonschema  # noqa: F401
     import httpx2
     from mcp import ClientSession
     from mcp.client.streamable_http import streamable_http_client

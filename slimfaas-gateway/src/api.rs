@@ -24,6 +24,7 @@ pub(crate) mod stream;
 pub(crate) mod token;
 mod wake;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::logs::LogReader;
 use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
+use slimfaas_model::percent;
 use slimfaas_telemetry::metrics::Metrics;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -165,9 +167,9 @@ fn json_with_status(status: StatusCode, value: &impl serde::Serialize) -> Respon
     response
 }
 
-/// Returns the first value of a query parameter, without decoding it. An empty value counts as absent.
-fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<&'a str> {
-    query?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).filter(|value| !value.is_empty())
+/// Returns the first value of a query parameter. An empty value counts as absent.
+fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
+    percent::parameter(query, name).filter(|value| !value.is_empty())
 }
 
 fn no_content() -> Response<Body> {

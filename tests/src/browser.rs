@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
 use crate::http1::eventually;
@@ -226,7 +227,7 @@ impl Browser {
     /// When the browser refuses.
     pub fn screenshot(&mut self) -> Result<Vec<u8>> {
         let answer = self.call("Page.captureScreenshot", &json!({ "format": "webp", "quality": 90 }))?;
-        decode_base64(answer["data"].as_str().context("no picture")?)
+        Ok(BASE64_STANDARD.decode(answer["data"].as_str().context("no picture")?)?)
     }
 
     /// Returns the problems since the last call: console messages, script errors, Content Security Policy violations,
@@ -255,39 +256,5 @@ impl Drop for Browser {
         // The browser ends its own processes when the pipe closes; it may have ended already.
         let _ended = self.process.kill();
         let _reaped = self.process.wait();
-    }
-}
-
-fn decode_base64(text: &str) -> Result<Vec<u8>> {
-    let digit = |byte: u8| match byte {
-        b'A'..=b'Z' => Ok(byte - b'A'),
-        b'a'..=b'z' => Ok(byte - b'a' + 26),
-        b'0'..=b'9' => Ok(byte - b'0' + 52),
-        b'+' => Ok(62),
-        b'/' => Ok(63),
-        _ => bail!("{byte:#x} is not base64"),
-    };
-    let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
-    for group in text.trim_end_matches('=').as_bytes().chunks(4) {
-        let mut bits = 0;
-        for position in 0..4 {
-            bits = bits << 6 | u32::from(group.get(position).map_or(Ok(0), |byte| digit(*byte))?);
-        }
-        bytes.extend(&bits.to_be_bytes()[1..group.len()]);
-    }
-    Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pictures_are_decoded() -> Result<()> {
-        for (text, expected) in [("", ""), ("Zg==", "f"), ("Zm8=", "fo"), ("Zm9v", "foo"), ("Zm9vYg==", "foob")] {
-            assert_eq!(decode_base64(text)?, expected.as_bytes(), "{text}");
-        }
-        assert!(decode_base64("Zm 9").is_err());
-        Ok(())
     }
 }

@@ -230,7 +230,7 @@ impl DeadLetterReader {
     fn summaries(&self, functions: &[FunctionId], query: Option<&str>) -> Result<Value, Rejection> {
         let [prefix, from] = ["prefix", "after"].map(|name| parameter(query, name).unwrap_or_default());
         let named = self.by_name(functions);
-        let mut matching = named.iter().filter(|(name, _)| name.starts_with(prefix) && name.as_str() >= from);
+        let mut matching = named.iter().filter(|(name, _)| name.starts_with(&*prefix) && name.as_str() >= &*from);
         let items = matching.by_ref().take(limit(query)?).map(|(_, function)| self.summary(function));
         let items = items.collect::<Result<Vec<_>, _>>()?;
         Ok(self.page(&items, matching.next().map(|(name, _)| name.as_str())))
@@ -276,8 +276,8 @@ impl DeadLetterReader {
         let [wanted_reason, wanted_status] = ["reason", "httpStatus"].map(|name| parameter(query, name));
         let mut matching = scanned.iter().filter(|found| {
             let (reason, status) = failure(&found.queued);
-            wanted_reason.is_none_or(|wanted| wanted.eq_ignore_ascii_case(reason))
-                && wanted_status.is_none_or(|wanted| status.is_some_and(|status| wanted.parse::<u16>() == Ok(status)))
+            wanted_reason.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(reason))
+                && wanted_status.as_ref().is_none_or(|wanted| status.is_some_and(|status| wanted.parse::<u16>() == Ok(status)))
         });
         let items = matching.by_ref().take(limit).map(|found| self.message(found, listed_request));
         let items = items.collect::<Result<Vec<_>, _>>()?;

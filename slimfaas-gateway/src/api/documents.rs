@@ -19,7 +19,7 @@ pub(super) async fn answer(api: &Api, request: &OwnRequest<'_>) -> Result<Respon
     let is_operator = api.tokens.access(request.head) > Access::None;
     let caller = request.caller().await;
     let documents = Arc::clone(api.documents.as_ref().ok_or(Rejection::QueueUnavailable)?);
-    let names = names(request.target.query())?;
+    let names = percent::parameter(request.target.query(), "function").map(String::from);
     documents.refresh().await;
     let merge = move || {
         let names = names.as_ref().map(|names| names.split(',').filter(|name| !name.is_empty()).collect());
@@ -46,16 +46,6 @@ pub(super) async fn answer(api: &Api, request: &OwnRequest<'_>) -> Result<Respon
     // Other callers get another document.
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     Ok(response)
-}
-
-/// The value of `?function=a,b`.
-fn names(query: Option<&str>) -> Result<Option<String>, Rejection> {
-    let Some(value) =
-        query.into_iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("function="))
-    else {
-        return Ok(None);
-    };
-    percent::decode(value).map(Some).ok_or(Rejection::BadRequest("the parameter function is not valid UTF-8"))
 }
 
 fn is_known(headers: &HeaderMap, etag: &str) -> bool {

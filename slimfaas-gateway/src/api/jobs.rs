@@ -12,6 +12,7 @@ use serde::Serialize;
 use slimfaas_config::jobs::is_name;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::cron::Cron;
+use slimfaas_model::percent;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunRequest, ScheduleRequest};
@@ -82,9 +83,7 @@ pub(super) fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Option<Res
         (None, None) => return None,
     };
     let parts: Vec<&str> = rest.split('/').collect();
-    let follow = target
-        .query()
-        .is_some_and(|query| query.split('&').any(|pair| matches!(pair, "follow" | "follow=true" | "follow=1")));
+    let follow = percent::has_flag(target.query(), "follow");
     Some(match (parts.as_slice(), is_schedule) {
         ([""] | ["", ..], _) => Err(Rejection::NotFound),
         ([name], false) => read_or_post(name, JobAction::List, JobAction::Run),

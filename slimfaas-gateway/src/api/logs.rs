@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
+use slimfaas_model::percent::has_flag;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_table::cluster::logs::{LogError, ReplicaLog};
 
-use super::{Api, text};
+use super::{Api, parameter, text};
 
 /// Lines that are shown unless the reader asks for a number.
 const LINES: u32 = 1000;
@@ -34,25 +35,14 @@ pub(super) async fn answer(api: &Api, name: &str, query: Option<&str>) -> Result
 
 /// Parses `?pod=&container=&previous=&follow=&tail=`.
 fn parse(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
-    let mut wanted = ReplicaLog { tail: Some(LINES), ..ReplicaLog::default() };
-    for pair in query.into_iter().flat_map(|query| query.split('&')) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
-        let text = || (!value.is_empty()).then(|| value.to_owned());
-        let is_set = matches!(value, "true" | "1");
-        match name {
-            // Names of Kubernetes need no decoding.
-            "pod" => wanted.pod = text(),
-            "container" => wanted.container = text(),
-            "previous" => wanted.previous = is_set,
-            "follow" => wanted.follow = is_set,
-            "tail" => {
-                let lines = value.parse().map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?;
-                wanted.tail = Some(lines);
-            }
-            _ => {}
-        }
-    }
-    Ok(wanted)
+    let tail = parameter(query, "tail").map_or(Ok(LINES), |lines| lines.parse());
+    Ok(ReplicaLog {
+        pod: parameter(query, "pod").map(String::from),
+        container: parameter(query, "container").map(String::from),
+        previous: has_flag(query, "previous"),
+        follow: has_flag(query, "follow"),
+        tail: Some(tail.map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?),
+    })
 }
 
 #[cfg(test)]

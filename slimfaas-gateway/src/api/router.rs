@@ -149,7 +149,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         ApiRoute::StatusAll => Ok(status::all(&api.table, &*api.cluster, &Audience::of(api, &request).await)),
         ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, &Audience::of(api, &request).await, name),
         ApiRoute::StatusStream => {
-            let changes = query.is_some_and(|query| query.split('&').any(|pair| pair == "changes=true"));
+            let changes = slimfaas_model::percent::has_flag(query, "changes");
             api.stream.open(request.client(), access::status_access(api, &request), changes)
         }
         ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,

@@ -9,11 +9,12 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, heade
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::TokioIo;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 use serde_json::json;
 use slimfaas_model::address::Address;
-use slimfaas_runtime::net;
+use slimfaas_model::percent;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_runtime::net::{self, client};
 use tokio::time::{sleep, timeout};
 
 pub(super) type ExampleResponse = Response<UnsyncBoxBody<Bytes, hyper::Error>>;
@@ -55,7 +56,7 @@ pub(super) async fn serve(request: Request<Incoming>, name: &str, is_loading: bo
         return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{name} is loading\n"));
     }
     if let Some(guest) = path.strip_prefix("/hello/") {
-        return text(StatusCode::OK, format!("Hello {} from {name}\n", decoded(guest)));
+        return text(StatusCode::OK, format!("Hello {} from {name}\n", percent_encoding::percent_decode_str(guest).decode_utf8_lossy()));
     }
     if let Some(code) = path.strip_prefix("/status/") {
         return match code.parse().ok().and_then(|code| StatusCode::from_u16(code).ok()) {
@@ -117,25 +118,11 @@ fn bad_request(message: &str) -> ExampleResponse {
 
 /// Returns a percent-decoded query parameter.
 fn parameter(request: &Request<Incoming>, name: &str) -> Option<String> {
-    let pairs = request.uri().query()?.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.filter(|(key, _)| *key == name).map(|(_, value)| decoded(value)).next()
+    percent::parameter(request.uri().query(), name).map(String::from)
 }
 
 fn number(request: &Request<Incoming>, name: &str, default: u64) -> u64 {
     parameter(request, name).and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
-/// Percent-decodes; keeps invalid encodings.
-fn decoded(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let digits = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.filter(|_| *first == b'%').and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &tail[2..] } else { tail };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 async fn fibonacci(input: Incoming) -> ExampleResponse {
@@ -299,20 +286,15 @@ async fn send(
     uri: &http::Uri,
 ) -> Result<ExampleResponse, Box<dyn std::error::Error + Send + Sync>> {
     let stream = net::connect(address, CALL_TIMEOUT).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let host = uri.authority().map_or("", |authority| authority.as_str());
-    let request = Request::builder().method(method).uri(path).header(header::HOST, host).body(body(Bytes::new()))?;
-    let response = async {
-        let (parts, content) = sender.send_request(request).await?.into_parts();
-        let content = Limited::new(content, CALL_BYTES_MAX).collect().await?.to_bytes();
-        let mut response = text(parts.status, content);
-        if let Some(kind) = parts.headers.get(header::CONTENT_TYPE) {
-            response.headers_mut().insert(header::CONTENT_TYPE, kind.clone());
-        }
-        Ok(response)
-    };
-    net::drive(response, connection).await
+    let request = Request::builder().method(method).uri(path).header(header::HOST, host).body(Full::default())?;
+    let mut called = client::open(stream, UpstreamProtocol::Http1, client::BUFFER_BYTES, request).await?;
+    let mut response = text(called.status, called.bytes(CALL_BYTES_MAX).await?);
+    if let Some(kind) = called.headers.remove(header::CONTENT_TYPE) {
+        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    }
+    Ok(response)
 }
 
 /// Simulates a crash: no response, exit code 1.
@@ -331,14 +313,5 @@ mod tests {
         check(1, 1);
         check(10, 55);
         check(FIBONACCI_MAX, 12_200_160_415_121_876_738);
-    }
-
-    #[test]
-    fn percent_signs_are_decoded() {
-        let check = |text, expected: &str| assert_eq!(decoded(text), expected);
-        check("a%20b%2f", "a b/");
-        check("%", "%");
-        check("%zz%4", "%zz%4");
-        check("%c3%a9", "é");
     }
 }

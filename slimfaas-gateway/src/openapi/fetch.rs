@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
 use parking_lot::Mutex;
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
 use slimfaas_proxy::h2_limits::LimitedHttp2;
-use slimfaas_runtime::net;
+use slimfaas_runtime::net::client::{self, BUFFER_BYTES};
 use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector};
 use slimfaas_table::view::Endpoint;
 use tokio::time::timeout;
@@ -22,9 +19,6 @@ use super::document::{ApiDocument, InvalidDocument};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 const DOCUMENT_BYTES_MAX: usize = 2 << 20;
-
-/// Size of a connection's read buffer or HTTP/2 window, in bytes.
-const BUFFER_BYTES: u16 = u16::MAX;
 
 /// Held while a document is parsed or merged, since the memory budget covers one parsed document.
 pub(super) static PARSING: Mutex<()> = Mutex::new(());
@@ -113,7 +107,7 @@ async fn get(
     endpoint: &Endpoint,
     path: &str,
     bytes_max: usize,
-) -> Result<(StatusCode, Vec<u8>), FetchError> {
+) -> Result<(StatusCode, Bytes), FetchError> {
     let stream = connector.connect(&endpoint.url, endpoint.protocol, TIMEOUT).await.map_err(FetchError::Connection)?;
     let path = format!("{}{path}", endpoint.url.path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
@@ -121,38 +115,13 @@ async fn get(
         UpstreamProtocol::H2c => Request::get(format!("{}{path}", endpoint.url.origin())),
     };
     let request = request.header(header::ACCEPT, "application/json").header(header::USER_AGENT, "slimfaas-openapi");
-    let request = request.body(Empty::<Bytes>::new()).map_err(|_not_a_uri| FetchError::NotFound)?;
-    match endpoint.protocol {
-        UpstreamProtocol::Http1 => {
-            let (mut sender, connection) =
-                http1::Builder::new().max_buf_size(BUFFER_BYTES.into()).handshake(TokioIo::new(stream)).await?;
-            net::drive(read(sender.send_request(request), bytes_max), connection).await
-        }
-        UpstreamProtocol::H2c => {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder.initial_stream_window_size(u32::from(BUFFER_BYTES));
-            let (mut sender, connection) = builder.handshake(TokioIo::new(LimitedHttp2::to_function(stream))).await?;
-            net::drive(read(sender.send_request(request), bytes_max), connection).await
-        }
+    let request = request.body(Full::default()).map_err(|_not_a_uri| FetchError::NotFound)?;
+    let mut response = match endpoint.protocol {
+        protocol @ UpstreamProtocol::Http1 => client::open(stream, protocol, BUFFER_BYTES, request).await?,
+        protocol => client::open(LimitedHttp2::to_function(stream), protocol, BUFFER_BYTES, request).await?,
+    };
+    if response.status != StatusCode::OK {
+        return Ok((response.status, Bytes::new()));
     }
-}
-
-async fn read(
-    response: impl Future<Output = hyper::Result<Response<Incoming>>>,
-    bytes_max: usize,
-) -> Result<(StatusCode, Vec<u8>), FetchError> {
-    let (head, mut body) = response.await?.into_parts();
-    if head.status != StatusCode::OK {
-        return Ok((head.status, Vec::new()));
-    }
-    // Frames are copied, since a list of tiny frames would take a multiple of their content.
-    let mut text = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let data = frame.map_err(|_truncated| FetchError::Body(bytes_max))?.into_data().unwrap_or_default();
-        if text.len() + data.len() > bytes_max {
-            return Err(FetchError::Body(bytes_max));
-        }
-        text.extend_from_slice(&data);
-    }
-    Ok((head.status, text))
+    Ok((response.status, response.bytes(bytes_max).await.map_err(|_error| FetchError::Body(bytes_max))?))
 }

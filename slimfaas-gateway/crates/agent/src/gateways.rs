@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
-use hyper_util::rt::TokioIo;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_runtime::net::client;
 use parking_lot::Mutex;
 use slimfaas_model::address::Address;
 use slimfaas_model::agent::{Denial, GuardReport, NodeReport, REPORT_PATH, ReportReply};
@@ -231,13 +232,12 @@ async fn exchange(address: SocketAddr, report: &NodeReport) -> Result<ReportRepl
     let body = Full::new(Bytes::from(serde_json::to_vec(report)?));
     let request = Request::post(REPORT_PATH).header(header::HOST, address.to_string()).body(body)?;
     let (reader, writer) = net::connect(&Address::Socket(address), PERIOD).await?.into_split();
-    let stream = TokioIo::new(tokio::io::join(reader.take(REPLY_BYTES_MAX), writer));
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    let stream = tokio::io::join(reader.take(REPLY_BYTES_MAX), writer);
     let response = async {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok::<_, hyper::Error>((head.status, body.collect().await?.to_bytes()))
+        let mut response = client::open(stream, UpstreamProtocol::Http1, client::BUFFER_BYTES, request).await?;
+        Ok::<_, ExchangeError>((response.status, response.bytes(usize::MAX).await?))
     };
-    let (status, body) = timeout(EXCHANGE_TIMEOUT, net::drive(response, connection)).await??;
+    let (status, body) = timeout(EXCHANGE_TIMEOUT, response).await??;
     if status != StatusCode::OK {
         return Err(format!("the gateway answered {status}").into());
     }

@@ -12,6 +12,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use prometheus::{GaugeVec, IntCounterVec, Opts, Registry, TextEncoder, register_gauge_with_registry, register_int_counter_with_registry};
 use slimfaas_ebpf::contract::Counter;
 use slimfaas_runtime::net::TcpListener;
 use tokio::task::JoinSet;
@@ -80,7 +81,7 @@ fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
             let reasons: String = shown.pending.iter().map(|what| format!("\nwaiting for {what}")).collect();
             (StatusCode::SERVICE_UNAVAILABLE, format!("NOT_READY{reasons}"))
         }
-        "/metrics" => (StatusCode::OK, metrics(shown)),
+        "/metrics" => (StatusCode::OK, metrics(shown).expect("names and labels are valid constants")),
         _ => (StatusCode::NOT_FOUND, String::new()),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
@@ -90,41 +91,43 @@ fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
     response
 }
 
-/// Renders the Prometheus text format by hand: the client library would not make this shorter.
-fn metrics(shown: &AgentStatus) -> String {
-    let plain = |value: u64| vec![(String::new(), value)];
-    let size = |count: usize| plain(count as u64);
-    let count = |counter: Counter| plain(shown.counters.counted.get(&counter).copied().unwrap_or(0));
-    let outcomes = shown.counters.outcomes.iter().map(|(outcome, count)| {
-        (format!("{{outcome=\"{}\",allowed=\"{}\"}}", outcome.as_str(), outcome.allows()), *count)
-    });
-    let forgers: Vec<_> =
-        shown.forgers.iter().map(|forger| (format!("{{address=\"{}\"}}", forger.address), forger.count)).collect();
-    let families = [
-        ("guarded_connections_total", "Connections to guarded ports of this node.", outcomes.collect::<Vec<_>>()),
+/// Renders the status in the Prometheus text format.
+fn metrics(shown: &AgentStatus) -> prometheus::Result<String> {
+    let registry = Registry::new_custom(Some("slimfaas_agent".to_owned()), None)?;
+    let opts = Opts::new("guarded_connections_total", "Connections to guarded ports of this node.");
+    let outcomes = IntCounterVec::new(opts, &["outcome", "allowed"])?;
+    for (outcome, count) in &shown.counters.outcomes {
+        outcomes.with_label_values(&[outcome.as_str(), &outcome.allows().to_string()]).inc_by(*count);
+    }
+    let forgers = GaugeVec::new(Opts::new("forged_tags", "Recent forged tags by source address."), &["address"])?;
+    for forger in &shown.forgers {
+        forgers.with_label_values(&[forger.address.to_string()]).set(forger.count as f64);
+    }
+    registry.register(Box::new(outcomes))?;
+    registry.register(Box::new(forgers))?;
+    let count = |counter: Counter| shown.counters.counted.get(&counter).copied().unwrap_or(0);
+    for (name, help, value) in [
         ("tags_written_total", "SYNs sent with a tag.", count(Counter::TagWritten)),
         ("tags_refused_total", "SYNs without room for their tag.", count(Counter::TagRefused)),
         ("tags_verified_total", "Accepted connections with a valid tag.", count(Counter::TagVerified)),
         ("tags_forged_total", "Accepted connections with a forged tag.", count(Counter::TagForged)),
-        ("forged_tags", "Recent forged tags by source address.", forgers),
-        ("cgroups", "Cgroups with an identity.", size(shown.cgroups)),
-        ("pods_awaited", "Pods without a known cgroup.", size(shown.awaited)),
-        ("known_workloads", "Workloads that the kernel knows.", size(shown.known)),
-        ("guarded_pods", "Guarded pods of this node.", size(shown.guards)),
-        ("installations", "ServiceAccounts of gateways.", size(shown.installations)),
-        ("contested_workloads", "Workloads without an identity because of a collision.", size(shown.contested)),
-        ("pods_evicted_total", "Pods dropped from the agent's full cache.", plain(shown.evicted)),
-        ("refusals_total", "Updates that the kernel rejected.", plain(shown.refused)),
-        ("key_generation", "Changes of the tag keys.", plain(shown.key_generation.into())),
-    ];
-    let mut text = String::new();
-    for (name, help, values) in families {
-        let name = format!("slimfaas_agent_{name}");
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        values.iter().for_each(|(labels, value)| text += &format!("{name}{labels} {value}\n"));
+        ("pods_evicted_total", "Pods dropped from the agent's full cache.", shown.evicted),
+        ("refusals_total", "Updates that the kernel rejected.", shown.refused),
+    ] {
+        register_int_counter_with_registry!(name, help, registry)?.inc_by(value);
     }
-    text
+    for (name, help, value) in [
+        ("cgroups", "Cgroups with an identity.", shown.cgroups),
+        ("pods_awaited", "Pods without a known cgroup.", shown.awaited),
+        ("known_workloads", "Workloads that the kernel knows.", shown.known),
+        ("guarded_pods", "Guarded pods of this node.", shown.guards),
+        ("installations", "ServiceAccounts of gateways.", shown.installations),
+        ("contested_workloads", "Workloads without an identity because of a collision.", shown.contested),
+        ("key_generation", "Changes of the tag keys.", shown.key_generation as usize),
+    ] {
+        register_gauge_with_registry!(name, help, registry)?.set(value as f64);
+    }
+    TextEncoder::new().encode_to_string(&registry.gather())
 }
 
 #[cfg(test)]
@@ -150,9 +153,9 @@ mod tests {
         shown.counters.outcomes.insert(GuardOutcome::OtherNamespace, 7);
         shown.counters.counted.insert(Counter::TagForged, 2);
         shown.forgers.push(Forger { address: "10.0.0.7".parse().expect("an address"), count: 2 });
-        let text = metrics(&shown);
+        let text = metrics(&shown).unwrap();
         for line in [
-            "slimfaas_agent_guarded_connections_total{outcome=\"other_namespace\",allowed=\"false\"} 7",
+            "slimfaas_agent_guarded_connections_total{allowed=\"false\",outcome=\"other_namespace\"} 7",
             "slimfaas_agent_tags_forged_total 2",
             "slimfaas_agent_forged_tags{address=\"10.0.0.7\"} 2",
             "slimfaas_agent_guarded_pods 3",

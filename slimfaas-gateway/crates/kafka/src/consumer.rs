@@ -16,7 +16,7 @@ use tokio::time::{interval, timeout};
 
 use crate::client::{ClientSettings, KafkaConsumer};
 use crate::gateway::GatewayClient;
-use crate::metrics::PAUSED;
+use crate::metrics::labels;
 use crate::options::Binding;
 use crate::partition::{Partition, WINDOW};
 use crate::request::RecordRequest;
@@ -131,7 +131,8 @@ impl Assigned {
 
     fn count_paused(&self) {
         let paused = self.partitions.values().filter(|partition| partition.is_paused).count();
-        self.gateway.metrics.set(PAUSED, &self.gateway.binding, i64::try_from(paused).unwrap_or(i64::MAX));
+        let gauge = self.gateway.metrics.paused.with_label_values(&labels(&self.gateway.binding));
+        gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
     /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their offsets.

@@ -17,7 +17,7 @@ use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::metrics::{ConnectorMetrics, RECORDS, WAITS};
+use crate::metrics::{self, ConnectorMetrics};
 use crate::options::{Binding, KafkaOptions};
 use crate::request::RecordRequest;
 use crate::verdict::{DeliveryVerdict, RETRY_SECONDS, RouteKind, backoff, classify, problem};
@@ -133,7 +133,7 @@ impl GatewayClient {
     /// Delivers a record; returns once the gateway has accepted it or rejected it permanently.
     pub(crate) async fn deliver(&self, partition: i32, offset: i64, record: &RecordRequest) {
         let outcome = self.outcome(partition, offset, record).await;
-        self.metrics.count(RECORDS, &self.binding, ("outcome", outcome));
+        metrics::count(&self.metrics.records, &self.binding, outcome);
     }
 
     async fn outcome(&self, partition: i32, offset: i64, record: &RecordRequest) -> &'static str {
@@ -149,7 +149,7 @@ impl GatewayClient {
             let mut result = self.send(&self.route, kind, record).await;
             if result.verdict == DeliveryVerdict::Failed && failures < RETRY_SECONDS.len() {
                 (permit, retry_lock) = (None, None);
-                self.metrics.count(WAITS, &self.binding, ("status", &result.cause));
+                metrics::count(&self.metrics.waits, &self.binding, &result.cause);
                 sleep(Duration::from_secs(RETRY_SECONDS[failures]).max(result.retry_after)).await;
                 failures += 1;
                 continue;
@@ -190,7 +190,7 @@ impl GatewayClient {
                             "the gateway is not accepting records; will retry"
                         );
                     }
-                    self.metrics.count(WAITS, &self.binding, ("status", &result.cause));
+                    metrics::count(&self.metrics.waits, &self.binding, &result.cause);
                     // The queue would reject all other records too, so only one retries. Functions and subscribers may
                     // respond differently to each record.
                     if is_queued(&self.route) && retry_lock.is_none() {

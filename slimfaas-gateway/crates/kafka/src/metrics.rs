@@ -1,74 +1,62 @@
 //! The connector's metrics in the Prometheus text format. The three metrics of SlimFaas (.NET) keep their names and
 //! labels.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
-
-use parking_lot::Mutex;
+use prometheus::{
+    IntCounterVec, IntGaugeVec, Registry, TextEncoder, register_int_counter_vec_with_registry,
+    register_int_gauge_vec_with_registry,
+};
 
 use crate::options::Binding;
 
-const METRICS: &[(&str, &str, &str)] = &[
-    ("slimfaaskafka_pending_messages", "gauge", "Records of the topic that the group has not committed."),
-    ("slimfaaskafka_records_total", "counter", "Records by outcome: delivered, set_aside or skipped."),
-    ("slimfaaskafka_waits_total", "counter", "Responses after which a record was retried, by status."),
-    ("slimfaaskafka_paused_partitions", "gauge", "Partitions that are paused until the gateway accepts more records."),
-    ("slimfaaskafka_wakeups_total", "counter", "Wake requests, by reason."),
-    ("slimfaaskafka_last_activity_timestamp_seconds", "gauge", "When the group last committed an offset."),
-];
-
-/// Names of the metrics above.
-pub(crate) const PENDING: &str = METRICS[0].0;
-pub(crate) const RECORDS: &str = METRICS[1].0;
-pub(crate) const WAITS: &str = METRICS[2].0;
-pub(crate) const PAUSED: &str = METRICS[3].0;
-pub(crate) const WAKEUPS: &str = METRICS[4].0;
-pub(crate) const LAST_ACTIVITY: &str = METRICS[5].0;
-
-/// All series: by metric, then by labels.
-#[derive(Default)]
+/// The metrics. Their labels are those of [`labels`], and counters have one more.
 pub(crate) struct ConnectorMetrics {
-    series: Mutex<BTreeMap<&'static str, BTreeMap<String, i64>>>,
+    pub(crate) pending: IntGaugeVec,
+    pub(crate) paused: IntGaugeVec,
+    pub(crate) last_activity: IntGaugeVec,
+    pub(crate) records: IntCounterVec,
+    pub(crate) waits: IntCounterVec,
+    pub(crate) wakeups: IntCounterVec,
+    registry: Registry,
+}
+
+impl Default for ConnectorMetrics {
+    fn default() -> Self {
+        const VALID: &str = "names and labels are valid constants";
+        let registry = Registry::new_custom(Some("slimfaaskafka".to_owned()), None).expect(VALID);
+        let gauge = |name: &str, help: &str| {
+            register_int_gauge_vec_with_registry!(name, help, &["topic", "group", "function"], registry).expect(VALID)
+        };
+        let counter = |name: &str, label, help: &str| {
+            let labels = ["topic", "group", "function", label];
+            register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(VALID)
+        };
+        Self {
+            pending: gauge("pending_messages", "Records of the topic that the group has not committed."),
+            paused: gauge("paused_partitions", "Partitions that are paused until the gateway accepts more records."),
+            last_activity: gauge("last_activity_timestamp_seconds", "When the group last committed an offset."),
+            records: counter("records_total", "outcome", "Records by outcome: delivered, set_aside or skipped."),
+            waits: counter("waits_total", "status", "Responses after which a record was retried, by status."),
+            wakeups: counter("wakeups_total", "reason", "Wake requests, by reason."),
+            registry,
+        }
+    }
 }
 
 impl ConnectorMetrics {
-    pub(crate) fn set(&self, metric: &'static str, binding: &Binding, value: i64) {
-        self.series.lock().entry(metric).or_default().insert(labels(binding, None), value);
-    }
-
-    /// Increments a counter. `label` is the name and value of an additional label.
-    pub(crate) fn count(&self, metric: &'static str, binding: &Binding, label: (&str, &str)) {
-        *self.series.lock().entry(metric).or_default().entry(labels(binding, Some(label))).or_default() += 1;
-    }
-
-    /// Removes a series whose value is unknown, since zero would be misleading.
-    pub(crate) fn remove(&self, metric: &'static str, binding: &Binding) {
-        self.series.lock().entry(metric).or_default().remove(&labels(binding, None));
-    }
-
     pub(crate) fn text(&self) -> String {
-        let series = self.series.lock();
-        let mut out = String::new();
-        for (name, kind, help) in METRICS {
-            let Some(series) = series.get(name).filter(|series| !series.is_empty()) else { continue };
-            write!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n").expect("writing to a String succeeds");
-            for (labels, value) in series {
-                writeln!(out, "{name}{{{labels}}} {value}").expect("writing to a String succeeds");
-            }
-        }
-        out
+        TextEncoder::new().encode_to_string(&self.registry.gather()).expect("gathered families are not empty")
     }
 }
 
-fn labels(binding: &Binding, more: Option<(&str, &str)>) -> String {
-    let Binding { topic, group, target, .. } = binding;
-    let labels = [("topic", &**topic), ("group", group), ("function", target)].into_iter().chain(more);
-    let labels: Vec<String> = labels.map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect();
-    labels.join(",")
+/// Returns the label values of a binding's gauges.
+pub(crate) fn labels(binding: &Binding) -> [&str; 3] {
+    [&binding.topic, &binding.group, &binding.target]
 }
 
-fn escaped(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+/// Increments a binding's counter whose own label has `value`.
+pub(crate) fn count(counter: &IntCounterVec, binding: &Binding, value: &str) {
+    let [topic, group, function] = labels(binding);
+    counter.with_label_values(&[topic, group, function, value]).inc();
 }
 
 #[cfg(test)]
@@ -88,17 +76,15 @@ mod tests {
             starts_at_end: false,
         };
         let metrics = ConnectorMetrics::default();
-        metrics.set(PENDING, &binding, 7);
-        metrics.count(RECORDS, &binding, ("outcome", "delivered"));
-        metrics.count(RECORDS, &binding, ("outcome", "delivered"));
-        metrics.set(PAUSED, &binding, 1);
-        metrics.remove(PAUSED, &binding);
+        metrics.pending.with_label_values(&labels(&binding)).set(7);
+        count(&metrics.records, &binding, "delivered");
+        count(&metrics.records, &binding, "delivered");
         let text = "# HELP slimfaaskafka_pending_messages Records of the topic that the group has not committed.\n\
             # TYPE slimfaaskafka_pending_messages gauge\n\
-            slimfaaskafka_pending_messages{topic=\"t\",group=\"a\\\"b\",function=\"f\"} 7\n\
+            slimfaaskafka_pending_messages{function=\"f\",group=\"a\\\"b\",topic=\"t\"} 7\n\
             # HELP slimfaaskafka_records_total Records by outcome: delivered, set_aside or skipped.\n\
             # TYPE slimfaaskafka_records_total counter\n\
-            slimfaaskafka_records_total{topic=\"t\",group=\"a\\\"b\",function=\"f\",outcome=\"delivered\"} 2\n";
+            slimfaaskafka_records_total{function=\"f\",group=\"a\\\"b\",outcome=\"delivered\",topic=\"t\"} 2\n";
         assert_eq!(metrics.text(), text);
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::{ClientSettings, ConnectorContext};
 use crate::gateway::GatewayClient;
-use crate::metrics::{LAST_ACTIVITY, PENDING, WAKEUPS};
+use crate::metrics::{self, labels};
 use crate::options::DeliveryMode;
 use crate::wake::WakeState;
 
@@ -43,14 +43,15 @@ pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, m
             Ok(lag) => lag,
             Err(error) => {
                 settings.report(&error, "failed to read the group's offsets");
-                gateway.metrics.remove(PENDING, &settings.binding);
+                // The value is unknown, and zero would be misleading.
+                gateway.metrics.pending.remove_label_values(&labels(&settings.binding)).ok();
                 continue;
             }
         };
-        gateway.metrics.set(PENDING, &settings.binding, lag.pending);
+        gateway.metrics.pending.with_label_values(&labels(&settings.binding)).set(lag.pending);
         if last_committed.replace(lag.committed).is_some_and(|last| last != lag.committed) {
             let seconds = i64::try_from(clock::unix_millis() / 1000).unwrap_or(i64::MAX);
-            gateway.metrics.set(LAST_ACTIVITY, &settings.binding, seconds);
+            gateway.metrics.last_activity.with_label_values(&labels(&settings.binding)).set(seconds);
         }
         if let DeliveryMode::Wake(rule) = &settings.binding.delivery {
             settings.recovered();
@@ -59,7 +60,7 @@ pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, m
             match gateway.wake().await {
                 Ok(()) => {
                     tracing::info!(function, reason, pending = lag.pending, "woke the function");
-                    gateway.metrics.count(WAKEUPS, &settings.binding, ("reason", reason));
+                    metrics::count(&gateway.metrics.wakeups, &settings.binding, reason);
                 }
                 Err(error) => {
                     tracing::warn!(

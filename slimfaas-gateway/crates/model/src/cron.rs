@@ -4,22 +4,16 @@
 //! fires the first time only. So each scheduled minute of a day fires once. Expressions with the hour `*` are
 //! intervals: they follow elapsed time and also fire in repeated hours.
 
-use chrono::{DateTime, Datelike, Days, NaiveDate, NaiveTime, Utc};
+use chrono::{DateTime, Utc};
 use chrono_tz::Tz;
+use croner::parser::{CronParser, FixedTimeRule};
 
 use super::zone;
 
 /// A parsed cron expression.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cron {
-    minutes: u64,
-    hours: u64,
-    days: u64,
-    months: u64,
-    /// Bit set of weekdays; bit 0 is Sunday.
-    weekdays: u64,
-    /// Both day fields are restricted, so a match of either is enough, as in POSIX cron.
-    either_day: bool,
+    pattern: croner::Cron,
     zone: Tz,
 }
 
@@ -49,30 +43,9 @@ pub enum CronError {
     Never,
 }
 
-struct CronField {
-    name: &'static str,
-    min: u32,
-    max: u32,
-    words: &'static [&'static str],
-}
-
-const FIELDS: [CronField; 5] = [
-    CronField { name: "minute", min: 0, max: 59, words: &[] },
-    CronField { name: "hour", min: 0, max: 23, words: &[] },
-    CronField { name: "day", min: 1, max: 31, words: &[] },
-    CronField {
-        name: "month",
-        min: 1,
-        max: 12,
-        words: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
-    },
-    CronField { name: "weekday", min: 0, max: 7, words: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] },
-];
-
-const ALL_HOURS: u64 = (1 << 24) - 1;
-
-/// Search horizon in days: 29 February falls on any given weekday within 40 years.
-const DAYS_MAX: usize = 41 * 366;
+/// Name, minimum and maximum of each field, for error messages.
+const FIELDS: [(&str, u32, u32); 5] =
+    [("minute", 0, 59), ("hour", 0, 23), ("day", 1, 31), ("month", 1, 12), ("weekday", 0, 7)];
 
 /// Maximum length of an expression, in bytes.
 const LINE_BYTES_MAX: usize = 256;
@@ -88,134 +61,48 @@ impl Cron {
             None => Tz::UTC,
             Some(name) => zone::named(name).ok_or_else(|| CronError::Zone(name.chars().take(64).collect()))?,
         };
-        let texts: Vec<&str> = line.split_ascii_whitespace().collect();
-        let Ok([minute, hour, day, month, weekday]) = <[&str; 5]>::try_from(texts.clone()) else {
-            return Err(CronError::Fields(texts.len()));
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let fields = match <[&str; 5]>::try_from(&*fields) {
+            Ok(fields) if line.len() <= LINE_BYTES_MAX => fields,
+            _ => return Err(CronError::Fields(fields.len())),
         };
-        if line.len() > LINE_BYTES_MAX {
-            return Err(CronError::Fields(texts.len()));
-        }
-        let weekdays = FIELDS[4].parse(weekday)?;
-        let cron = Self {
-            minutes: FIELDS[0].parse(minute)?,
-            hours: FIELDS[1].parse(hour)?,
-            days: FIELDS[2].parse(day)?,
-            months: FIELDS[3].parse(month)?,
-            // Sunday is 0 and 7.
-            weekdays: (weekdays | weekdays >> 7) & 0x7f,
-            either_day: !day.starts_with('*') && !weekday.starts_with('*'),
-            zone,
-        };
-        let can_be =
-            |days: u32, month: u32| cron.months >> month & 1 == 1 && (1..=days).any(|d| cron.days >> d & 1 == 1);
-        let lengths = [31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-        let ever = cron.either_day || lengths.into_iter().zip(1..).any(|(days, month)| can_be(days, month));
-        if ever { Ok(cron) } else { Err(CronError::Never) }
+        let cron = Self { pattern: parse_fields(fields).ok_or_else(|| invalid_field(fields))?, zone };
+        cron.next(DateTime::UNIX_EPOCH).map(|_| cron).ok_or(CronError::Never)
     }
 
     /// Returns the first scheduled instant after `after`.
     pub fn next(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let days = self.day_before(after).iter_days();
-        days.take(DAYS_MAX)
-            .filter(|day| self.has_day(*day))
-            .find_map(|day| self.instants(day).into_iter().find(|instant| *instant > after))
+        self.pattern.find_next_occurrence(&after.with_timezone(&self.zone), false).ok().map(|next| next.to_utc())
     }
 
     /// Returns the last scheduled instant in the range `(after, upto]`.
     pub fn last(&self, after: DateTime<Utc>, upto: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let (first, mut day) = (self.day_before(after), self.day_before(upto).checked_add_days(Days::new(2))?);
-        while day >= first {
-            if self.has_day(day) {
-                let found = self.instants(day).into_iter().rfind(|instant| *instant <= upto);
-                if let Some(found) = found {
-                    return (found > after).then_some(found);
-                }
-            }
-            day = day.pred_opt()?;
-        }
-        None
-    }
-
-    /// Returns the previous local day. Searches start there, since a time zone may have skipped a whole day.
-    fn day_before(&self, instant: DateTime<Utc>) -> NaiveDate {
-        let day = instant.with_timezone(&self.zone).date_naive();
-        day.pred_opt().unwrap_or(day)
-    }
-
-    fn has_day(&self, day: NaiveDate) -> bool {
-        let bit = |set: u64, number: u32| set >> number & 1 == 1;
-        let by_day = bit(self.days, day.day());
-        let by_weekday = bit(self.weekdays, day.weekday().num_days_from_sunday());
-        let matches = if self.either_day { by_day || by_weekday } else { by_day && by_weekday };
-        matches && bit(self.months, day.month())
-    }
-
-    /// Returns the instants of one local day, sorted and unique.
-    fn instants(&self, day: NaiveDate) -> Vec<DateTime<Utc>> {
-        let hours = (0..24).filter(|hour| self.hours >> hour & 1 == 1);
-        let times = hours.flat_map(|hour| {
-            let minutes = (0..60).filter(|minute| self.minutes >> minute & 1 == 1);
-            minutes.filter_map(move |minute| NaiveTime::from_hms_opt(hour, minute, 0))
-        });
-        let mut instants: Vec<DateTime<Utc>> = times.flat_map(|time| self.instants_at(day, time)).collect();
-        instants.sort_unstable();
-        instants.dedup();
-        instants
-    }
-
-    fn instants_at(&self, day: NaiveDate, time: NaiveTime) -> Vec<DateTime<Utc>> {
-        let wall = day.and_time(time);
-        let is_interval = self.hours == ALL_HOURS;
-        if is_interval {
-            zone::instants(self.zone, wall).collect()
-        } else {
-            zone::instant(self.zone, wall).into_iter().collect()
-        }
+        let last = self.pattern.find_previous_occurrence(&upto.with_timezone(&self.zone), true).ok()?;
+        Some(last.to_utc()).filter(|last| *last > after)
     }
 }
 
-impl CronField {
-    fn parse(&self, text: &str) -> Result<u64, CronError> {
-        let refused = || CronError::Field {
-            field: self.name,
-            found: text.chars().take(32).collect(),
-            min: self.min,
-            max: self.max,
-        };
-        text.split(',').try_fold(0, |set, part| Some(set | self.part(part)?)).ok_or_else(refused)
+fn parse_fields(fields @ [_, hour, day, _, weekday]: [&str; 5]) -> Option<croner::Cron> {
+    // croner would ignore an empty item.
+    if fields.iter().any(|field| field.split(',').any(str::is_empty)) {
+        return None;
     }
-
-    /// Parses `*`, `3` or `1-5`, with an optional step. `2/4` starts at 2, as in SlimFaas (.NET).
-    fn part(&self, text: &str) -> Option<u64> {
-        let (range, step) = match text.split_once('/') {
-            Some((range, step)) => (range, Some(number(step)?)),
-            None => (text, None),
-        };
-        let (from, to) = match range.split_once('-') {
-            _ if range == "*" => (self.min, self.max),
-            Some((from, to)) => (self.value(from)?, self.value(to)?),
-            None => {
-                let from = self.value(range)?;
-                (from, if step.is_some() { self.max } else { from })
-            }
-        };
-        let step = step.unwrap_or(1);
-        let is_valid = from <= to && from >= self.min && to <= self.max && step > 0;
-        is_valid.then(|| (from..=to).step_by(step as usize).fold(0, |set, value| set | 1 << value))
-    }
-
-    fn value(&self, text: &str) -> Option<u32> {
-        let word = self.words.iter().position(|word| word.eq_ignore_ascii_case(text));
-        match word {
-            Some(at) => Some(self.min + u32::try_from(at).ok()?),
-            None => number(text),
-        }
-    }
+    let is_interval = matches!(hour, "*" | "*/1" | "0-23");
+    let parser = CronParser::builder()
+        // `2/4` starts at 2, as in SlimFaas (.NET).
+        .sloppy_ranges(true)
+        // As in Vixie cron, a match of either day field is enough only if both are restricted.
+        .dom_and_dow(day.starts_with('*') || weekday.starts_with('*'))
+        .fixed_time_rule(if is_interval { FixedTimeRule::SingleValue } else { FixedTimeRule::All });
+    parser.build().parse(&fields.join(" ")).ok()
 }
 
-/// Parses digits only: `str::parse` would accept `+5`.
-fn number(text: &str) -> Option<u32> {
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
+/// Names the first field that is invalid by itself, which croner's errors do not.
+fn invalid_field(fields: [&str; 5]) -> CronError {
+    let alone = |at: usize| std::array::from_fn(|other| if other == at { fields[at] } else { "*" });
+    let at = (0..FIELDS.len()).find(|at| parse_fields(alone(*at)).is_none()).unwrap_or_default();
+    let (field, min, max) = FIELDS[at];
+    CronError::Field { field, found: fields[at].chars().take(32).collect(), min, max }
 }
 
 #[cfg(test)]
@@ -255,6 +142,7 @@ mod tests {
         utc("0 0 * * 7", "2026-01-01T00:00:00Z", &["2026-01-04T00:00:00Z"]);
         // With both day fields restricted, either one matches.
         utc("0 0 13 * 5", "2026-02-10T00:00:00Z", &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"]);
+        utc("0 0 L 2 *", "2026-01-01T00:00:00Z", &["2026-02-28T00:00:00Z"]);
         utc("0 0 29 2 *", "2026-01-01T00:00:00Z", &["2028-02-29T00:00:00Z"]);
         utc("0 0 29 feb */7", "2096-03-01T00:00:00Z", &["2128-02-29T00:00:00Z"]);
     }
@@ -305,6 +193,16 @@ mod tests {
         check("30 * * * *", "Europe/Paris", "2026-03-29T00:00:00Z", &spring);
         let autumn = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-25T02:30:00Z"];
         check("30 * * * *", "Europe/Paris", "2026-10-25T00:00:00Z", &autumn);
+    }
+
+    #[test]
+    fn fractions_of_a_second_neither_repeat_nor_skip_a_run() {
+        let cron = Cron::parse("* * * * *", None).expect("a schedule");
+        let (before, minute, after) =
+            (at("2026-01-01T00:00:59.900Z"), at("2026-01-01T00:01:00Z"), at("2026-01-01T00:01:00.100Z"));
+        assert_eq!((cron.next(before), cron.next(after)), (Some(minute), Some(at("2026-01-01T00:02:00Z"))));
+        assert_eq!(cron.last(before, after), Some(minute));
+        assert_eq!(cron.last(minute, after), None);
     }
 
     fn lines() -> impl Strategy<Value = String> {

@@ -3,15 +3,12 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::Serialize;
 
 /// An IP network in CIDR notation, or a single address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct IpNetwork {
-    address: IpAddr,
-    /// Length of the prefix in bits.
-    prefix: u8,
-}
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IpNetwork(IpNet);
 
 /// The text is neither an IP address nor a CIDR network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,17 +18,12 @@ pub struct NotANetwork;
 impl IpNetwork {
     /// Returns whether the network has exactly one address.
     pub fn is_single_address(&self) -> bool {
-        self.prefix == if self.address.is_ipv4() { 32 } else { 128 }
+        self.0.prefix_len() == self.0.max_prefix_len()
     }
 
     /// Returns whether the network contains `address`. IPv4-mapped IPv6 addresses (`::ffff:10.0.0.7`) count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let differing = match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
-            (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
-            _ => return false,
-        };
-        differing >= u32::from(self.prefix)
+        self.0.contains(&address.to_canonical())
     }
 }
 
@@ -39,12 +31,14 @@ impl FromStr for IpNetwork {
     type Err = NotANetwork;
 
     fn from_str(text: &str) -> Result<Self, NotANetwork> {
-        let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-        let address: IpAddr = address.parse().map_err(|_error| NotANetwork)?;
-        let address = if prefix.is_none() { address.to_canonical() } else { address };
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Ok(bits), str::parse).map_err(|_error| NotANetwork)?;
-        if prefix > bits { Err(NotANetwork) } else { Ok(Self { address, prefix }) }
+        let single = text.parse::<IpAddr>().map(|address| IpNet::from(address.to_canonical()));
+        single.or_else(|_not_an_address| text.parse()).map(Self).map_err(|_error| NotANetwork)
+    }
+}
+
+impl Serialize for IpNetwork {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
     }
 }
 

@@ -142,10 +142,10 @@ fn decode(path: &str) -> Vec<u8> {
     for byte in path.bytes() {
         decoded.push(byte);
         while let [.., b'%', high, low] = decoded[..]
-            && let Some(byte) = percent::byte(high, low)
+            && let [Some(high), Some(low)] = [high, low].map(|digit| char::from(digit).to_digit(16))
         {
             decoded.truncate(decoded.len() - 3);
-            match byte {
+            match (high << 4 | low) as u8 {
                 b'/' => decoded.push(b'\\'),
                 b'\t' | b'\n' | b'\r' => {}
                 byte => decoded.push(byte),

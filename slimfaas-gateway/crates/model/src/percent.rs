@@ -1,49 +1,30 @@
-//! Percent-encoding (RFC 3986, section 2.1). Pure.
+//! Percent-encoding (RFC 3986, section 2.1), and query parameters. Pure.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
 /// Encodes everything but printable ASCII without `"` and `%`, as CloudEvents do in headers.
 pub fn encode(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    for &byte in bytes {
-        match byte {
-            b'!'..=b'~' if !matches!(byte, b'"' | b'%') => out.push(char::from(byte)),
-            _ => {
-                out.push('%');
-                out.extend([byte >> 4, byte & 15].map(|digit| char::from(b"0123456789ABCDEF"[usize::from(digit)])));
-            }
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+    percent_encode(bytes, ENCODED).to_string()
 }
 
 /// Decodes `text`. Returns `None` if an escape is invalid or the result is not UTF-8.
 pub fn decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        if *first == b'%' {
-            let [high, low, after @ ..] = tail else { return None };
-            bytes.push(byte(*high, *low)?);
-            rest = after;
-        } else {
-            bytes.push(*first);
-            rest = tail;
-        }
-    }
-    String::from_utf8(bytes).ok()
+    let decoded = percent_decode_str(text).decode_utf8().ok()?;
+    // The library keeps an invalid escape as it is, and a valid one shortens the text by two bytes.
+    (decoded.len() + 2 * text.matches('%').count() == text.len()).then(|| decoded.into_owned())
 }
 
-/// Returns the value of two hexadecimal digits.
-pub fn byte(high: u8, low: u8) -> Option<u8> {
-    Some(hex(high)? << 4 | hex(low)?)
+/// Returns the first value of a query parameter, decoded. A parameter without `=` has an empty value.
+pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
+    form_urlencoded::parse(query?.as_bytes()).find_map(|(key, value)| (key == name).then_some(value))
 }
 
-fn hex(digit: u8) -> Option<u8> {
-    match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        b'A'..=b'F' => Some(digit - b'A' + 10),
-        _ => None,
-    }
+/// Returns whether a query has the flag `name`: alone, or with the value `true` or `1`.
+pub fn has_flag(query: Option<&str>, name: &str) -> bool {
+    parameter(query, name).is_some_and(|value| matches!(&*value, "" | "true" | "1"))
 }
 
 #[cfg(test)]
@@ -58,5 +39,15 @@ mod tests {
             assert_eq!(encode(text.as_bytes()), expected);
             assert_eq!(decode(expected).as_deref(), Some(text));
         }
+        for invalid in ["%", "a%2", "%zz", "%%41", "%ff", "%+1"] {
+            assert_eq!(decode(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn reads_query_parameters() {
+        let query = Some("ab=1&a=x%2Cy+z&a=2&on&off=false");
+        assert_eq!((parameter(query, "a").as_deref(), parameter(query, "b")), (Some("x,y z"), None));
+        assert_eq!(["on", "ab", "off", "absent"].map(|name| has_flag(query, name)), [true, true, false, false]);
     }
 }

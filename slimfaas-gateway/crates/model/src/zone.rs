@@ -17,13 +17,3 @@ pub fn instant(zone: Tz, wall: NaiveDateTime) -> Option<DateTime<Utc>> {
     };
     shown.map(|instant| instant.with_timezone(&Utc))
 }
-
-/// All instants with the local time `wall`: none, one or two.
-pub fn instants(zone: Tz, wall: NaiveDateTime) -> impl Iterator<Item = DateTime<Utc>> {
-    let (first, second) = match zone.from_local_datetime(&wall) {
-        MappedLocalTime::Single(once) => (Some(once), None),
-        MappedLocalTime::Ambiguous(first, second) => (Some(first), Some(second)),
-        MappedLocalTime::None => (None, None),
-    };
-    [first, second].into_iter().flatten().map(|instant| instant.with_timezone(&Utc))
-}

@@ -147,27 +147,6 @@ pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(address).await
 }
 
-/// Waits for a response and drives its connection in the same task.
-///
-/// # Errors
-///
-/// Returns the first error of either future.
-pub async fn drive<T, E: From<hyper::Error>>(
-    answer: impl Future<Output = Result<T, E>>,
-    connection: impl Future<Output = hyper::Result<()>>,
-) -> Result<T, E> {
-    let mut answer = std::pin::pin!(answer);
-    tokio::select! {
-        // The response first: a server may close the connection right after it.
-        biased;
-        answer = &mut answer => answer,
-        ended = connection => {
-            ended?;
-            answer.await
-        }
-    }
-}
-
 /// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a packet with the FIN of
 /// the shutdown that must follow. Returns how many were queued; a write of the rest reports any error.
 pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {

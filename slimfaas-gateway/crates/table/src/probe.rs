@@ -4,13 +4,11 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Request, StatusCode, header};
-use http_body_util::Empty;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http_body_util::Full;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::clock;
-use slimfaas_runtime::net::{self, TcpStream};
+use slimfaas_runtime::net::{self, TcpStream, client};
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
@@ -62,7 +60,7 @@ const START_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 const RESPONSE_BYTES_MAX: u64 = 32 << 10;
 
 /// HTTP/2 stream window in bytes. It keeps a large body from exceeding [`RESPONSE_BYTES_MAX`].
-const STREAM_WINDOW: u32 = 1024;
+const STREAM_WINDOW: u16 = 1024;
 
 /// The kubelet's request headers. Applications and proxies recognize probes by the `kube-probe/` prefix.
 const KUBELET_HEADERS: &[(&str, &str)] =
@@ -208,23 +206,11 @@ async fn get(
         UpstreamProtocol::H2c => Request::get(format!("http://{address}{path}")),
     };
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let request = request.body(Empty::<Bytes>::new()).map_err(|_not_a_uri| Unhealthy::Path)?;
+    let request = request.body(Full::default()).map_err(|_not_a_uri| Unhealthy::Path)?;
     let (reader, writer) = stream.into_split();
-    let io = TokioIo::new(tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer));
-    let response = match protocol {
-        UpstreamProtocol::Http1 => {
-            let (mut sender, connection) =
-                hyper::client::conn::http1::handshake(io).await.map_err(Unhealthy::Protocol)?;
-            net::drive(sender.send_request(request), connection).await
-        }
-        UpstreamProtocol::H2c => {
-            let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-            let handshake = builder.initial_stream_window_size(STREAM_WINDOW).handshake(io);
-            let (mut sender, connection) = handshake.await.map_err(Unhealthy::Protocol)?;
-            net::drive(sender.send_request(request), connection).await
-        }
-    };
-    Ok(response.map_err(Unhealthy::Protocol)?.status())
+    let stream = tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer);
+    let buffer_bytes = if protocol == UpstreamProtocol::H2c { STREAM_WINDOW } else { client::BUFFER_BYTES };
+    Ok(client::open(stream, protocol, buffer_bytes, request).await.map_err(Unhealthy::Protocol)?.status)
 }
 
 #[cfg(test)]
@@ -390,7 +376,7 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
                 assert_eq!((request.version(), request.uri().path()), (http::Version::HTTP_2, "/health"));
-                Ok::<_, Infallible>(http::Response::new(Empty::<Bytes>::new()))
+                Ok::<_, Infallible>(http::Response::new(Full::default()))
             });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             builder.serve_connection(TokioIo::new(stream), service).await.ok();

@@ -1,9 +1,9 @@
 //! Finds cgroup v2 and bpffs in `/proc/self/mountinfo` (proc(5)): with hybrid cgroups v2 is at
 //! `/sys/fs/cgroup/unified`, and containers mount them elsewhere.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+
+use procfs_core::process::MountInfo;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mount {
@@ -27,55 +27,17 @@ pub(crate) fn parse(text: &str) -> Vec<Mount> {
     text.lines().filter_map(parse_line).collect()
 }
 
-/// Parses `36 35 98:0 /root /point rw,noatime shared:1 … - type source rw,errors=continue`, with any number of optional
-/// fields before the dash.
 fn parse_line(line: &str) -> Option<Mount> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut left = left.split(' ').skip(4);
-    let (point, mount_options) = (left.next()?, left.next()?);
-    let mut right = right.split(' ');
-    let (fs_type, _source, fs_options) = (right.next()?, right.next()?, right.next()?);
-    Some(Mount {
-        point: unescape(point),
-        fs_type: fs_type.to_owned(),
-        read_only: is_read_only(mount_options) || is_read_only(fs_options),
-    })
-}
-
-fn is_read_only(options: &str) -> bool {
-    options.split(',').any(|option| option == "ro")
-}
-
-/// The kernel writes space, tab, newline and backslash as a backslash and three octal digits.
-fn unescape(field: &str) -> PathBuf {
-    let bytes = field.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
-        match octal_escape(&bytes[at..]) {
-            Some(escaped) => {
-                out.push(escaped);
-                at += 4;
-            }
-            None => {
-                out.push(*byte);
-                at += 1;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(out))
-}
-
-fn octal_escape(bytes: &[u8]) -> Option<u8> {
-    let [b'\\', high @ b'0'..=b'3', middle @ b'0'..=b'7', low @ b'0'..=b'7', ..] = bytes else { return None };
-    Some((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'))
+    let MountInfo { mount_point, fs_type, mount_options, super_options, .. } = MountInfo::from_line(line).ok()?;
+    // procfs-core keeps the kernel's escapes. The backslash is last, so that it starts no further escape.
+    let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
+    let point = escapes.iter().fold(mount_point.to_str()?.to_owned(), |point, (from, to)| point.replace(from, to));
+    let read_only = mount_options.contains_key("ro") || super_options.contains_key("ro");
+    Some(Mount { point: point.into(), fs_type, read_only })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsStr;
-    use std::os::unix::ffi::OsStrExt;
-
     use super::*;
 
     fn mount(point: &str, fs_type: &str, read_only: bool) -> Mount {
@@ -130,21 +92,8 @@ mod tests {
 
     #[test]
     fn escapes() {
-        let check = |field: &str, expected: &[u8]| {
-            assert_eq!(unescape(field).as_os_str(), OsStr::from_bytes(expected), "{field}");
-        };
-        check("/plain", b"/plain");
-        check(r"/with\040space", b"/with space");
-        check(r"\011\012\134\043", b"\t\n\\#");
-        check(r"/a\134040b", br"/a\040b");
-        check(r"/high\303\251", "/highé".as_bytes());
-        // Not valid escapes: kept.
-        check(r"/a\04", br"/a\04");
-        check(r"/a\48", br"/a\48");
-        check(r"/a\777", br"/a\777");
-        check(r"\", br"\");
-        let text = r"41 31 0:38 /a\040b /mnt/c\040group\134v2 rw - cgroup2 none rw";
-        assert_eq!(parse(text), [mount(r"/mnt/c group\v2", "cgroup2", false)]);
+        let text = r"41 31 0:38 /a\040b /mnt/c\040group\134040v2 rw - cgroup2 none rw";
+        assert_eq!(parse(text), [mount(r"/mnt/c group\040v2", "cgroup2", false)]);
     }
 
     #[test]

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::future::Future;
-use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use procfs_core::net::TcpNetEntries;
+use procfs_core::{ExplicitSystemInfo, FromReadSI as _};
 use rustix::process::Pid;
 use slimfaas_model::caller::Caller;
 use slimfaas_table::CallerIndex;
@@ -66,18 +67,25 @@ impl CallerIndex for LocalCallers {
 /// Attempts to find a socket. The kernel lists sockets in several reads, and may skip one when others open or close.
 const SOCKET_TABLE_READS: usize = 3;
 
+/// Socket tables depend on the byte order only.
+const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
+    boot_time_secs: 0,
+    ticks_per_second: 0,
+    page_size: 0,
+    is_little_endian: cfg!(target_endian = "little"),
+};
+
 fn owner(peer: SocketAddr, local: SocketAddr, groups: &BTreeMap<i32, Caller>) -> Option<Caller> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let inode = tables.iter().cycle().take(SOCKET_TABLE_READS * tables.len()).find_map(|table| {
-        let lines = BufReader::new(fs::File::open(table).ok()?).lines();
-        lines.map_while(Result::ok).find_map(|line| inode_of(&line, peer, local))
+        inode_of(&TcpNetEntries::from_file(table, &SYSTEM).ok()?, peer, local)
     })?;
     let socket = format!("socket:[{inode}]");
-    let mut holders = procfs::all().filter(|stat| groups.contains_key(&stat.group) && holds(stat.pid, &socket));
+    let mut holders = procfs::all().filter(|stat| groups.contains_key(&stat.pgrp) && holds(stat.pid, &socket));
     let first = holders.next()?;
     // A socket that is shared by two workloads identifies neither.
-    let all: BTreeSet<i32> = holders.map(|stat| stat.group).chain([first.group]).collect();
-    if all.len() == 1 { groups.get(&first.group).cloned() } else { None }
+    let all: BTreeSet<i32> = holders.map(|stat| stat.pgrp).chain([first.pgrp]).collect();
+    if all.len() == 1 { groups.get(&first.pgrp).cloned() } else { None }
 }
 
 fn holds(pid: i32, socket: &str) -> bool {
@@ -85,36 +93,15 @@ fn holds(pid: i32, socket: &str) -> bool {
     entries.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|target| target.as_os_str() == socket)
 }
 
-/// The inode in a line of `/proc/net/tcp` that describes the client's socket of the connection. A closed socket has
-/// inode 0.
-fn inode_of(line: &str, peer: SocketAddr, local: SocketAddr) -> Option<u64> {
-    let mut fields = line.split_ascii_whitespace().skip(1);
-    let (from, to) = (parse_address(fields.next()?)?, parse_address(fields.next()?)?);
-    if !same(from, peer) || !same(to, local) {
-        return None;
-    }
-    fields.nth(6)?.parse().ok().filter(|inode| *inode != 0)
+/// Finds the inode of the client's socket of a connection. A closed socket has inode 0.
+fn inode_of(sockets: &TcpNetEntries, peer: SocketAddr, local: SocketAddr) -> Option<u64> {
+    let mut open = sockets.0.iter().filter(|socket| socket.inode != 0);
+    Some(open.find(|socket| same(socket.local_address, peer) && same(socket.remote_address, local))?.inode)
 }
 
 /// Compares addresses; IPv4-mapped IPv6 addresses equal their IPv4 form.
 fn same(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
-}
-
-/// Parses `0100007F:1F90`: the address as native 32-bit words in hexadecimal, then the port.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let words: Vec<[u8; 4]> = address
-        .as_bytes()
-        .chunks(8)
-        .map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok().map(u32::to_ne_bytes))
-        .collect::<Option<_>>()?;
-    let ip = match *words.as_slice() {
-        [word] => IpAddr::from(word),
-        [_, _, _, _] => IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?),
-        _ => return None,
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]
@@ -130,7 +117,8 @@ mod tests {
             "   2: 0000000000000000FFFF00000100007F:9C40 0000000000000000FFFF00000100007F:7544 01 0:0 0:0 0 0 0 17 1";
         let gone = "   3: 0100007F:9C40 0100007F:7544 06 00000000:00000000 03:0 00000000  0  0 0 3 x";
         let check = |line: &str, peer: &str, local: &str, expected: Option<u64>| {
-            assert_eq!(inode_of(line, peer.parse().unwrap(), local.parse().unwrap()), expected, "{line} {peer}");
+            let sockets = TcpNetEntries::from_read(format!("header\n{line}").as_bytes(), &SYSTEM).unwrap();
+            assert_eq!(inode_of(&sockets, peer.parse().unwrap(), local.parse().unwrap()), expected, "{line} {peer}");
         };
         check(v4, "127.0.0.1:40000", "127.0.0.1:30020", Some(424_242));
         check(v4, "[::ffff:127.0.0.1]:40000", "[::ffff:127.0.0.1]:30020", Some(424_242));
@@ -138,7 +126,6 @@ mod tests {
         check(v4, "127.0.0.1:30020", "127.0.0.1:40000", None);
         check(v4, "127.0.0.2:40000", "127.0.0.1:30020", None);
         check(gone, "127.0.0.1:40000", "127.0.0.1:30020", None);
-        check("  sl  local_address rem_address   st tx_queue", "127.0.0.1:40000", "127.0.0.1:30020", None);
         check("", "127.0.0.1:40000", "127.0.0.1:30020", None);
     }
 }

@@ -7,14 +7,12 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Request, header};
-use http_body_util::Empty;
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use rustix::process::{Pid, Signal, kill_process_group};
 use slimfaas_model::backoff::Backoff;
 use slimfaas_model::caller::Caller;
-use slimfaas_runtime::net;
+use slimfaas_runtime::net::client;
 use slimfaas_table::view::Address;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
@@ -186,19 +184,9 @@ impl Drop for ChildProcess {
 impl ShutdownRequest {
     /// Sends the request and ignores the response, for which it waits at most `limit`.
     async fn send(self, limit: Duration) {
-        let sent = async {
-            let stream = net::connect(&self.address, limit).await.ok()?;
-            let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-            let request = Request::post(&self.path).header(header::HOST, self.address.to_string());
-            let request = request.header(header::CONTENT_LENGTH, 0).body(Empty::<Bytes>::new()).ok()?;
-            tokio::select! {
-                answer = sender.send_request(request) => answer.ok().map(|_| ()),
-                _ = connection => None,
-            }
-        };
-        tokio::select! {
-            _ = sent => {}
-            () = sleep(limit) => {}
+        let request = Request::post(&self.path).header(header::HOST, self.address.to_string());
+        if let Ok(request) = request.header(header::CONTENT_LENGTH, 0).body(Full::default()) {
+            client::send(&self.address, request, limit).await.ok();
         }
     }
 }

@@ -165,7 +165,7 @@ impl StateDirectory {
 
     pub(super) fn record(&self, pid: Pid) {
         let raw = pid.as_raw_nonzero().get();
-        let start = procfs::stat(raw).map_or(0, |stat| stat.start);
+        let start = procfs::stat(raw).map_or(0, |stat| stat.starttime);
         let file = self.child_file(raw);
         self.change(move || {
             if let Err(error) = fs::write(file, start.to_string()) {
@@ -199,9 +199,9 @@ impl StateDirectory {
             let start: Option<u64> = fs::read_to_string(entry.path()).ok().and_then(|text| text.parse().ok());
             if let (Some(group), Some(start)) = (recorded, start) {
                 let state = self.path.display().to_string();
-                let is_ours = |stat: &procfs::ProcessStat| {
-                    stat.group == group
-                        && ((stat.pid == group && stat.start == start)
+                let is_ours = |stat: &procfs_core::process::Stat| {
+                    stat.pgrp == group
+                        && ((stat.pid == group && stat.starttime == start)
                             || procfs::has_variable(stat.pid, STATE_VARIABLE, &state))
                 };
                 let leader = Pid::from_raw(group).filter(|_| procfs::all().any(|stat| is_ours(&stat)));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::Uri;
 use http::uri::PathAndQuery;
+use slimfaas_model::percent;
 use slimfaas_model::problem::Problem;
 
 use super::draft::{ConfigDraft, OtlpDraft, SamplerName, TargetDraft};
@@ -246,19 +247,9 @@ fn headers(text: &str) -> Result<Vec<(String, String)>, String> {
 fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
     let pair = |entry: &str| {
         let (name, value) = entry.split_once('=').filter(|(name, _)| !name.trim().is_empty())?;
-        Some((name.trim().to_owned(), percent_decoded(value.trim())?))
+        Some((name.trim().to_owned(), percent::decode(value.trim())?))
     };
     entries(text).map(pair).collect::<Option<_>>().ok_or_else(|| format!("allowed: {PAIRS}"))
-}
-
-fn percent_decoded(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        bytes.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
-        bytes.extend_from_slice(&part.as_bytes()[2..]);
-    }
-    String::from_utf8(bytes).ok()
 }
 
 /// Merges the raw options into the configuration.

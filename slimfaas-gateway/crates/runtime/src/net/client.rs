@@ -1,18 +1,106 @@
-//! Calls a gateway from the command line.
+//! The HTTP client outside the data path: one request on a connection of its own, so that nothing is held between
+//! requests. Callers open the connection, since they differ in TLS, identity and permitted addresses.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_util::rt::TokioIo;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_model::address::Address;
+use slimfaas_model::spec::UpstreamProtocol;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
 
-use super::{connect, drive};
+use super::connect;
+
+/// The usual size of the read buffer or the HTTP/2 window, in bytes. It limits the head of an HTTP/1.1 response.
+pub const BUFFER_BYTES: u16 = u16::MAX;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// A response whose body is not read yet. Dropping it closes the connection.
+pub struct OpenResponse {
+    /// HTTP status code.
+    pub status: StatusCode,
+    /// Response headers.
+    pub headers: HeaderMap,
+    body: Incoming,
+    _connection: JoinSet<hyper::Result<()>>,
+}
+
+/// Sends `request` on `stream`, and waits for the head of the response. The caller sets the timeout.
+///
+/// # Errors
+///
+/// Fails if the connection ends, or the response is not valid HTTP.
+pub async fn open(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    protocol: UpstreamProtocol,
+    buffer_bytes: u16,
+    request: Request<Full<Bytes>>,
+) -> hyper::Result<OpenResponse> {
+    let (io, mut tasks) = (TokioIo::new(stream), JoinSet::new());
+    let response = match protocol {
+        UpstreamProtocol::Http1 => {
+            let (mut sender, connection) = http1::Builder::new().max_buf_size(buffer_bytes.into()).handshake(io).await?;
+            tasks.spawn(connection);
+            sender.send_request(request).await?
+        }
+        UpstreamProtocol::H2c => {
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.initial_stream_window_size(u32::from(buffer_bytes));
+            let (mut sender, connection) = builder.handshake(io).await?;
+            tasks.spawn(connection);
+            sender.send_request(request).await?
+        }
+    };
+    let (head, body) = response.into_parts();
+    Ok(OpenResponse { status: head.status, headers: head.headers, body, _connection: tasks })
+}
+
+impl OpenResponse {
+    /// Returns the next part of the body, which may be empty, or `None` at its end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is truncated.
+    pub async fn chunk(&mut self) -> hyper::Result<Option<Bytes>> {
+        Ok(self.body.frame().await.transpose()?.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    /// Reads the whole body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is truncated, or longer than `bytes_max`.
+    pub async fn bytes(&mut self, bytes_max: usize) -> Result<Bytes, ResponseBodyError> {
+        // Chunks are copied, since a list of tiny ones would take a multiple of their content.
+        let mut body = Vec::new();
+        while let Some(chunk) = self.chunk().await? {
+            if body.len() + chunk.len() > bytes_max {
+                return Err(ResponseBodyError::TooLarge(bytes_max));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(body.into())
+    }
+}
+
+/// The reason why the body of a response could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ResponseBodyError {
+    /// The connection failed before the end of the body.
+    #[error(transparent)]
+    Truncated(#[from] hyper::Error),
+    /// The body exceeds this number of bytes.
+    #[error("the body is longer than {0} bytes")]
+    TooLarge(usize),
+}
 
 /// A buffered response from a gateway.
 #[derive(Clone, Debug)]
@@ -42,7 +130,7 @@ pub enum ClientError {
     Exchange(#[from] hyper::Error),
     /// The response body is incomplete or too large.
     #[error("failed to read the gateway's response: {0}")]
-    Response(#[source] Box<dyn std::error::Error + Send + Sync>),
+    Response(#[from] ResponseBodyError),
     /// The response did not complete within this timeout.
     #[error("the gateway did not respond within {0:?}")]
     Timeout(Duration),
@@ -62,7 +150,7 @@ pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
     Ok((Address::Host(host.into(), gateway.port_u16().unwrap_or(80)), authority.ok_or_else(refused)?))
 }
 
-/// Sends one request, and reads the response.
+/// Sends one request to a gateway, and reads the response.
 ///
 /// # Errors
 ///
@@ -78,13 +166,8 @@ pub async fn send(
 async fn exchange(address: &Address, request: Request<Full<Bytes>>) -> Result<GatewayResponse, ClientError> {
     let connected = connect(address, CONNECT_TIMEOUT).await;
     let stream = connected.map_err(|source| ClientError::Connect { address: address.clone(), source })?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let response = async {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(ClientError::Response)?;
-        Ok(GatewayResponse { status: head.status, body: body.to_bytes() })
-    };
-    drive(response, connection).await
+    let mut response = open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request).await?;
+    Ok(GatewayResponse { status: response.status, body: response.bytes(RESPONSE_BYTES_MAX).await? })
 }
 
 #[cfg(test)]

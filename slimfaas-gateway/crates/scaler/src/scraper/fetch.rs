@@ -9,15 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use http::uri::{Authority, PathAndQuery};
 use http::{Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use slimfaas_model::address::Address;
+use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::net::upstream::{UpstreamConnector, UpstreamStream};
-use slimfaas_runtime::net::{self, TcpStream};
+use slimfaas_runtime::net::{self, TcpStream, client};
 use tokio::sync::Notify;
 
 use super::budget::TriggerBudget;
@@ -27,7 +25,7 @@ use crate::triggers::samples::{MetricValue, ScrapeError, ScrapeParser};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Size of a connection's read buffer, and so the limit of a response's head.
-const BUFFER_BYTES: usize = 16 << 10;
+const BUFFER_BYTES: u16 = 16 << 10;
 
 /// Work of a connection, and of a chunk of its body, in the units of `eval`.
 const CONNECTION_WORK: usize = 32 << 10;
@@ -87,27 +85,21 @@ impl MetricsClient {
         let interim = Arc::new(Notify::new());
         let notify = Arc::clone(&interim);
         hyper::ext::on_informational(&mut request, move |_| notify.notify_one());
-        let stream = TokioIo::new(Box::pin(self.connect(url, is_source)).await?);
-        let (mut sender, connection) = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(stream).await?;
-        let values = async move {
-            let response = tokio::select! {
-                biased;
-                () = interim.notified() => return Err(MetricsFetchError::Status(StatusCode::CONTINUE)),
-                response = sender.send_request(request) => response?,
-            };
-            if response.status() != StatusCode::OK {
-                return Err(MetricsFetchError::Status(response.status()));
-            }
-            let mut body = response.into_body();
-            while let Some(frame) = body.frame().await {
-                let before = parser.work();
-                parser = parser.push(&frame?.into_data().unwrap_or_default())?;
-                budget.throttle(CHUNK_WORK + parser.work() - before).await;
-            }
-            Ok(parser.finish()?)
+        let stream = Box::pin(self.connect(url, is_source)).await?;
+        let mut response = tokio::select! {
+            biased;
+            () = interim.notified() => return Err(MetricsFetchError::Status(StatusCode::CONTINUE)),
+            response = client::open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request) => response?,
         };
-        // Errors that affect the response also reach its body, which may be read after the connection has ended.
-        net::drive(values, connection.map(|_ended| Ok(()))).await
+        if response.status != StatusCode::OK {
+            return Err(MetricsFetchError::Status(response.status));
+        }
+        while let Some(chunk) = response.chunk().await? {
+            let before = parser.work();
+            parser = parser.push(&chunk)?;
+            budget.throttle(CHUNK_WORK + parser.work() - before).await;
+        }
+        Ok(parser.finish()?)
     }
 
     async fn connect(&self, url: &Uri, is_source: bool) -> Result<UpstreamStream, MetricsFetchError> {
@@ -141,7 +133,7 @@ impl MetricsClient {
     }
 }
 
-fn request(url: &Uri, is_source: bool) -> http::Result<Request<Empty<Bytes>>> {
+fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
     let request = Request::get(url.path_and_query().map_or("/", PathAndQuery::as_str))
         .header(header::HOST, url.authority().map_or("", Authority::as_str))
         .header(header::ACCEPT, "text/plain;version=0.0.4")
@@ -149,7 +141,7 @@ fn request(url: &Uri, is_source: bool) -> http::Result<Request<Empty<Bytes>>> {
         .header(header::CONNECTION, "close");
     // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the request external.
     let request = if is_source { request.header(header::ORIGIN, "null") } else { request };
-    request.body(Empty::new())
+    request.body(Full::default())
 }
 
 fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {

@@ -10,16 +10,15 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::{Buf, Bytes};
 use clap::Args;
 use http::{Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use slimfaas_cluster::local::manifest;
 use slimfaas_config::{Config, env};
 use slimfaas_gateway::app::{self, AsynchronousError, source};
 use slimfaas_gateway::store_admin::{self, AdminOperation, AdminReply, AdminRequest};
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_runtime::net::client::{self, OpenResponse};
 use slimfaas_runtime::{clock, net};
 use tokio::runtime::Runtime;
-use tokio::task::JoinSet;
 
 use crate::{listed, why};
 
@@ -147,33 +146,31 @@ pub(super) fn pause(runtime: &Runtime) {
 }
 
 fn get<'a>(runtime: &'a Runtime, url: &Uri, path: &str, token: &str) -> Result<(StatusCode, Download<'a>)> {
-    let (address, host) = net::client::target(url)?;
+    let (address, host) = client::target(url)?;
     let request =
         Request::get(path).header(header::HOST, host).header(header::AUTHORIZATION, format!("Bearer {token}"));
-    let request = request.body(Empty::<Bytes>::new())?;
+    let request = request.body(Full::default())?;
     runtime.block_on(async {
-        let stream = TokioIo::new(net::connect(&address, CONNECT_TIMEOUT).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let _connection = JoinSet::from_iter([connection]);
-        let (head, body) = tokio::time::timeout(IDLE_TIMEOUT, sender.send_request(request)).await??.into_parts();
-        anyhow::Ok((head.status, Download { runtime, body, chunk: Bytes::new(), _connection }))
+        let stream = net::connect(&address, CONNECT_TIMEOUT).await?;
+        let response = client::open(stream, UpstreamProtocol::Http1, client::BUFFER_BYTES, request);
+        let response = tokio::time::timeout(IDLE_TIMEOUT, response).await??;
+        anyhow::Ok((response.status, Download { runtime, response, chunk: Bytes::new() }))
     })
 }
 
 /// A response body for a blocking reader.
 struct Download<'a> {
     runtime: &'a Runtime,
-    body: Incoming,
+    response: OpenResponse,
     chunk: Bytes,
-    _connection: JoinSet<hyper::Result<()>>,
 }
 
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let next = async { tokio::time::timeout(IDLE_TIMEOUT, self.body.frame()).await };
-            let Some(frame) = self.runtime.block_on(next)? else { return Ok(0) };
-            self.chunk = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+            let next = async { tokio::time::timeout(IDLE_TIMEOUT, self.response.chunk()).await };
+            let Some(chunk) = self.runtime.block_on(next)?.map_err(io::Error::other)? else { return Ok(0) };
+            self.chunk = chunk;
         }
         (&mut self.chunk).reader().read(buffer)
     }

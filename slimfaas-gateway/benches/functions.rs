@@ -13,6 +13,7 @@ use std::time::Duration;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_proxy::stats::TrafficStats;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_scaler::decide::Reason;
@@ -25,7 +26,6 @@ use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
 use slimfaas_table::{FunctionReport, Table};
 use slimfaas_telemetry::metrics::Metrics;
-use slimfaas_telemetry::traffic::TrafficStats;
 use tokio::sync::{mpsc, watch};
 
 const NAMESPACE: &str = "default";
@@ -155,12 +155,13 @@ async fn measure(functions: usize) -> Result<()> {
     decisions.sort();
 
     let view = table.view();
+    let metrics = Metrics::new(None, |_| true);
+    let stats = TrafficStats::register(&metrics.instruments());
+    slimfaas_table::metrics::register(&metrics.instruments(), &table);
     for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
-        function.live.statuses.count(200);
-        function.live.durations.record(Duration::from_millis(3));
-        function.live.cold_starts.record(Duration::from_millis(300));
+        stats.ended(Some(function), &http::Method::GET, 200, Duration::from_millis(3));
+        stats.started_cold(function, &function.live.start.receipt(clock::now(), clock::now()));
     }
-    let metrics = Metrics::new(&table, &Arc::new(TrafficStats::default()))?;
     let began = clock::now();
     let text = metrics.render();
     let rendered = clock::now().duration_since(began);

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_model::percent;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock::{self, Tick};
@@ -42,7 +43,6 @@ use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::logs::LogReader;
 use slimfaas_table::view::Function;
 use slimfaas_table::wake::Wake;
-use slimfaas_model::percent;
 use slimfaas_telemetry::metrics::Metrics;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

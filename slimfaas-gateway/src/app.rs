@@ -4,7 +4,6 @@ mod asynchronous;
 mod backlog;
 mod budgets;
 mod dashboard;
-mod exports;
 mod history;
 mod jobs;
 mod peers;
@@ -21,6 +20,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use slimfaas_config::{ClusterSource, Config, Limits};
+use slimfaas_peer::BindError;
 use slimfaas_proxy::admission::Admission;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::Deliveries;
@@ -28,8 +28,10 @@ use slimfaas_proxy::enqueue::Intake;
 use slimfaas_proxy::pages::Pages;
 use slimfaas_proxy::proxy_warnings::ProxyWarnings;
 use slimfaas_proxy::publish::{Events, EventsError};
+use slimfaas_proxy::stats::TrafficStats;
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_runtime::net;
 use slimfaas_runtime::net::upstream::UpstreamConnector;
 use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
@@ -40,9 +42,8 @@ use slimfaas_scaler::{Authority, Scaler, WakeHandle};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::logs::{self, LogStreamer};
 use slimfaas_table::wake::Wake;
-use slimfaas_telemetry::metrics::{Metrics, MetricsError};
-use slimfaas_telemetry::otlp::{Exporter, TargetError};
-use slimfaas_telemetry::traffic::TrafficStats;
+use slimfaas_telemetry::otlp::TargetError;
+use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
@@ -50,12 +51,11 @@ use crate::api::dead_letters::DeadLetterRetention;
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork};
-use crate::app::asynchronous::{Asynchronous, StoreMetrics, channels};
+use crate::app::asynchronous::{Asynchronous, channels};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::backlog::StoreBacklog;
 use crate::app::budgets::Budgets;
 use crate::app::peers::Channel;
-pub use crate::app::peers::PeersError;
 use crate::app::source::FunctionSource;
 use crate::history::History;
 
@@ -78,7 +78,7 @@ pub struct App {
     jobs: Option<jobs::JobsWorker>,
     log_streamer: LogStreamer,
     readiness: Readiness,
-    exporter: Option<Exporter>,
+    telemetry: Telemetry,
 }
 
 /// The reason why a gateway cannot start.
@@ -92,12 +92,9 @@ pub enum BuildError {
         /// The underlying error.
         source: io::Error,
     },
-    /// A metric cannot be registered.
-    #[error(transparent)]
-    Metrics(#[from] MetricsError),
     /// The peer port cannot be set up.
     #[error(transparent)]
-    Peers(#[from] PeersError),
+    Peers(#[from] BindError),
     /// The directory for event bodies is unusable.
     #[error(transparent)]
     Events(#[from] EventsError),
@@ -124,23 +121,31 @@ impl App {
         // One core is enough for the dashboard's few users.
         listeners[0].extend(dashboard);
         let table = Arc::clone(&source.table);
-        let stats = Arc::new(TrafficStats::default());
-        let metrics = Metrics::new(&table, &stats)?;
+        let Budgets { memory, process, .. } = Budgets::new(&config, None);
+        let functions = Arc::clone(&table);
+        let exists = move |id: &_| functions.view().function(id).is_some();
+        let telemetry = Telemetry::start(&config, memory, process.telemetry, exists)?;
+        let instruments = &telemetry.metrics.instruments();
+        let stats = TrafficStats::register(instruments);
+        slimfaas_table::metrics::register(instruments, &table);
         let readiness = Readiness::default();
         let wake = WakeHandle::default();
-        let bind = |peers| Channel::bind(&config, peers, &table, &metrics, wake.clone());
+        let bind = |peers| Channel::bind(&config, peers, &table, instruments, wake.clone());
         let channel = source.peers.as_ref().map(bind).transpose()?;
         if source.identities.is_some() {
-            metrics.add_identity(&table)?;
+            slimfaas_table::metrics::register_identity(instruments, &table);
         }
-        let asynchronous = open_store(&config, &table, channel.as_ref(), &metrics).await?;
+        let asynchronous = open_store(&config, &table, channel.as_ref(), instruments).await?;
         let budgets = asynchronous.as_ref().map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
         budgets.log();
         fit_allocator(budgets.memory);
-        let (admission, limits) = admission(&config, budgets.process.connections, &metrics)?;
+        let (admission, limits) = admission(&config, budgets.process.connections, instruments);
         let history = History::new(&table, budgets.process.history);
-        let shown = Arc::clone(&history);
-        metrics.add_history(move || shown.bytes())?;
+        instruments.observe(Arc::clone(&history)).gauge(
+            "slimfaas_history_bytes",
+            "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
+            |history, series| series.single(history.bytes()),
+        );
         let authority = channel.as_ref().map_or_else(Authority::sole, Channel::authority);
         let scraping = ScraperOptions {
             namespace: config.namespace.as_str().into(),
@@ -152,16 +157,16 @@ impl App {
         let scaler = Scaler::new(
             Arc::clone(&table),
             Arc::clone(&source.cluster),
-            Arc::new(history::ScaleLog { metrics: Arc::clone(&metrics), history: Arc::clone(&history) }),
+            Arc::new(history::ScaleLog { table: Arc::clone(&table), history: Arc::clone(&history) }),
             authority,
             wake.clone(),
             config.awake_when_never_called,
         );
         let wake: Arc<dyn Wake> = Arc::new(wake);
         let BodyBuffers { memory: body_memory, events, intake } =
-            BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), &metrics)?;
-        let (tracer, exporter) = exports::open(&config, &metrics, budgets.process.telemetry)?;
-        let jobs = jobs::open(&config, &source, asynchronous.as_ref(), &metrics, tracer.as_ref())?;
+            BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), instruments)?;
+        let tracer = telemetry.tracer.clone();
+        let jobs = jobs::open(&config, &source, asynchronous.as_ref(), instruments, tracer.as_ref());
         let (logs, log_streamer) = logs::channel();
         let (stream, status) = dashboard::status(
             &config,
@@ -170,8 +175,8 @@ impl App {
             &history,
             asynchronous.as_ref(),
             jobs.as_ref(),
-            &metrics,
-        )?;
+            instruments,
+        );
         let tokens = RoleTokens::load(&config);
         let api = Api {
             tokens: tokens.clone(),
@@ -182,7 +187,7 @@ impl App {
             has_pages: config.dashboard.is_enabled,
             stream,
             readiness: readiness.clone(),
-            metrics,
+            metrics: Arc::clone(&telemetry.metrics),
             scrapes: BlockingWork::new(Handle::current(), 1),
             reads: BlockingWork::new(Handle::current(), READS_MAX),
             scaler: scaler.wake_handle(),
@@ -240,7 +245,7 @@ impl App {
             jobs,
             log_streamer,
             readiness,
-            exporter,
+            telemetry,
         })
     }
 
@@ -267,12 +272,9 @@ impl App {
         let trigger_thread = RuntimeThread::start("triggers").await?;
         let (traffic, traffic_watch) = drain::channel();
         let (control, control_watch) = drain::channel();
-        // Stopped last, since all other parts may still call peers, and leave telemetry.
+        // Stopped last, since all other parts may still call peers.
         let (peers, peers_watch) = drain::channel();
         let mut channel = Workers::default();
-        if let Some(exporter) = self.exporter {
-            channel.spawn("telemetry", exporter.run(peers_watch.named("telemetry")).map(Ok));
-        }
         match self.channel {
             Some(peers) => channel.spawn_on(&raft_thread, "peers", peers.run(peers_watch)),
             None => drop(peers_watch),
@@ -334,7 +336,7 @@ impl App {
         }
         control.drain(drain_timeout).await;
         let late = workers.join(WORKERS_END).await;
-        peers.drain(PEERS_DRAIN).await;
+        tokio::join!(peers.drain(PEERS_DRAIN), self.telemetry.flush());
         let late = late.or(channel.join(PEERS_DRAIN).await).or(cores.join(CORES_END).await);
         raft_thread.stop().await;
         match failure.or(late.map(|failure| failure.to_string())) {
@@ -344,17 +346,26 @@ impl App {
     }
 }
 
+/// Installs the process-wide logger of gateways; call it once.
+///
+/// # Errors
+///
+/// Fails if the log filter or the OTLP endpoint for logs is unusable.
+pub fn start_log(config: &Config) -> Result<(), log::LogError> {
+    log::start_exported(config, Budgets::new(config, None).process.telemetry)
+}
+
 /// Creates the store. Returns `None` if none is configured.
 async fn open_store(
     config: &Config,
     table: &Arc<Table>,
     channel: Option<&Channel>,
-    metrics: &Metrics,
+    instruments: &Instruments,
 ) -> Result<Option<Asynchronous>, BuildError> {
     let Some(dir) = config.store_directory.clone() else { return Ok(None) };
-    let asynchronous = Asynchronous::open(config, dir, table, channel).await?;
+    let asynchronous = Asynchronous::open(config, dir, table, channel, instruments).await?;
     let documents = Arc::clone(&asynchronous.documents);
-    metrics.add_budget("api_documents", move || documents.budget())?;
+    instruments.budget("api_documents", move || documents.budget());
     Ok(Some(asynchronous))
 }
 
@@ -405,41 +416,40 @@ struct BodyBuffers {
 }
 
 impl BodyBuffers {
-    /// Opens the buffers and registers their metrics, and those of the store.
+    /// Opens the buffers and registers their metrics.
     fn open(
         config: &Config,
         budgets: &Budgets,
         asynchronous: Option<&Asynchronous>,
-        metrics: &Metrics,
+        instruments: &Instruments,
     ) -> Result<Self, BuildError> {
         let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
         let shown = Arc::clone(&memory);
-        metrics.add_budget("body_memory", move || shown.state())?;
-        let events = Arc::new(Events::open(config, &budgets.process, budgets.store.reserve)?);
+        instruments.budget("body_memory", move || shown.state());
+        let events = Arc::new(Events::open(config, &budgets.process, budgets.store.reserve, instruments)?);
         let shown = Arc::clone(&events);
         let files = move || shown.files();
-        metrics.add_events(events.stats(), files.clone())?;
-        metrics.add_budget("event_files", files)?;
+        let help = "Bodies of events in files.";
+        instruments.observe(files.clone()).gauge("slimfaas_event_body_file_bytes", help, |it, to| to.single(it().used));
+        instruments.budget("event_files", files);
         let Some(asynchronous) = asynchronous else { return Ok(Self { memory, events, intake: None }) };
-        let stored = Arc::new(StoreMetrics(asynchronous.store.clone(), asynchronous.bodies.clone()));
-        metrics.add_store(stored, Arc::clone(&asynchronous.stats))?;
         let intake = asynchronous.intake(memory.limit());
         let shown = intake.clone();
-        metrics.add_budget("uploads", move || shown.uploading())?;
+        instruments.budget("uploads", move || shown.uploading());
         Ok(Self { memory, events, intake: Some(Arc::new(intake)) })
     }
 }
 
 /// Creates the budget of `connections`, and the limits that depend on it.
-fn admission(config: &Config, connections: u64, metrics: &Metrics) -> Result<(Admission, Limits), MetricsError> {
+fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (Admission, Limits) {
     let admission = Admission::new(connections);
     let (open, reserve) = (admission.clone(), admission.clone());
-    metrics.add_budget("connections", move || open.state())?;
-    metrics.add_budget("reserved_connections", move || reserve.reserve_state())?;
+    instruments.budget("connections", move || open.state());
+    instruments.budget("reserved_connections", move || reserve.reserve_state());
     let mut limits = config.limits.clone();
     // A function that does not start must not use up all connections.
     limits.waiting_per_function = limits.waiting_per_function.min(u32::try_from(connections / 2).unwrap_or(u32::MAX));
-    Ok((admission, limits))
+    (admission, limits)
 }
 
 /// Threads that read the store for the gateway's own routes.

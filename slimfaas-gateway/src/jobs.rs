@@ -10,6 +10,7 @@ mod executor;
 pub mod handle;
 pub(crate) mod reasons;
 pub(crate) mod resolve;
+pub mod stats;
 mod trace;
 pub mod worker;
 

@@ -277,7 +277,9 @@ impl DeadLetterReader {
         let mut matching = scanned.iter().filter(|found| {
             let (reason, status) = failure(&found.queued);
             wanted_reason.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(reason))
-                && wanted_status.as_ref().is_none_or(|wanted| status.is_some_and(|status| wanted.parse::<u16>() == Ok(status)))
+                && wanted_status
+                    .as_ref()
+                    .is_none_or(|wanted| status.is_some_and(|status| wanted.parse::<u16>() == Ok(status)))
         });
         let items = matching.by_ref().take(limit).map(|found| self.message(found, listed_request));
         let items = items.collect::<Result<Vec<_>, _>>()?;

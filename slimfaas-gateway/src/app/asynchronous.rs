@@ -4,26 +4,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_config::Config;
-use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::DesiredNodes;
-use slimfaas_model::stats::{AsyncStats, BodyState, QueueDepths, StoreState};
 use slimfaas_peer::{CallKind, PeerNetwork};
 use slimfaas_proxy::deliver::{Deliveries, Delivery};
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_runtime::{drain, workers};
 use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};
-use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::version::VERSION_MAX;
-use slimfaas_store::status::ProblemKind;
 use slimfaas_store::volume::Volume;
 use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, private};
 use slimfaas_table::Table;
 use slimfaas_table::wake::Wake;
-use slimfaas_telemetry::metrics::StoreMetricsSource;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -34,6 +29,7 @@ use crate::app::readiness::ReadinessWorker;
 use crate::app::source::always;
 use crate::openapi::ApiDocuments;
 use crate::queue::intake::QueueIntake;
+use crate::queue::stats::AsyncStats;
 use crate::queue::worker::QueueWorker;
 use crate::queue::{evictions, removed};
 use crate::store_admin;
@@ -79,7 +75,7 @@ impl AsynchronousError {
 pub(super) struct Asynchronous {
     pub(super) store: Store,
     pub(super) admin: StoreAdmin,
-    pub(super) stats: Arc<AsyncStats>,
+    stats: Arc<AsyncStats>,
     pub(super) bodies: Bodies,
     pub(super) documents: Arc<ApiDocuments>,
     /// Size in bytes of the store's volume.
@@ -104,6 +100,7 @@ impl Asynchronous {
         dir: PathBuf,
         table: &Arc<Table>,
         channel: Option<&Channel>,
+        instruments: &Instruments,
     ) -> Result<Self, AsynchronousError> {
         let unusable = |source| AsynchronousError::of(&dir, source);
         prepare_directory(&dir).await.map_err(unusable)?;
@@ -144,7 +141,8 @@ impl Asynchronous {
         }
         let body_bytes = config.queue.body_bytes;
         let listed = channel.map(Channel::is_listed);
-        let stats = Arc::default();
+        slimfaas_store::metrics::register(instruments, &store, &bodies);
+        let stats = Arc::new(AsyncStats::new(instruments));
         let readiness_worker = ReadinessWorker::new(store.clone(), channel);
         let documents = ApiDocuments::new(config, Arc::clone(table), store.clone(), budgets.process);
         Ok(Self {
@@ -221,7 +219,7 @@ impl Asynchronous {
 ///
 /// Fails if the directory is unusable or in use.
 pub async fn open_offline_store(config: &Config, dir: PathBuf) -> Result<StoreAdmin, AsynchronousError> {
-    let opened = Asynchronous::open(config, dir, &Table::new(&config.namespace), None).await?;
+    let opened = Asynchronous::open(config, dir, &Table::new(&config.namespace), None, &Instruments::default()).await?;
     Ok(opened.admin.offline(opened.store_worker))
 }
 
@@ -287,67 +285,6 @@ async fn run_store(worker: StoreWorker, listed: Option<watch::Receiver<bool>>, s
 /// A channel of deliveries for each core.
 pub(super) fn channels(cores: usize) -> (Vec<mpsc::UnboundedSender<Delivery>>, Vec<Deliveries>) {
     (0..cores).map(|_| mpsc::unbounded_channel()).unzip()
-}
-
-/// The store's metrics.
-pub(super) struct StoreMetrics(pub(super) Store, pub(super) Bodies);
-
-impl StoreMetricsSource for StoreMetrics {
-    fn queues(&self) -> Vec<QueueDepths> {
-        let depths = |queue: FunctionQueue| QueueDepths {
-            function: queue.id.name.to_string(),
-            namespace: queue.id.namespace.to_string(),
-            ready: queue.ready,
-            running: queue.running,
-            accepted: queue.accepted,
-            waiting: queue.waiting,
-            dead: queue.dead,
-            enqueued: queue.totals.enqueued,
-            refused: queue.totals.refused,
-            succeeded: queue.totals.succeeded,
-            failed_attempts: queue.totals.failed_attempts,
-            dead_evicted: queue.totals.dead_dropped,
-        };
-        self.0.queues().into_iter().map(depths).collect()
-    }
-
-    fn bodies(&self) -> BodyState {
-        self.1.state()
-    }
-
-    fn oldest_ready(&self) -> Vec<(FunctionId, Duration)> {
-        let now_ms = self.0.time_ms();
-        // A failure is reported by the store.
-        let oldest = self.0.try_read(Store::all_oldest_ready_ms).unwrap_or_default();
-        oldest.into_iter().map(|(id, ms)| (id, Duration::from_millis(now_ms.saturating_sub(ms)))).collect()
-    }
-
-    fn lags(&self) -> Vec<(Arc<str>, u64)> {
-        self.0.lags()
-    }
-
-    fn store(&self) -> StoreState {
-        let role = self.0.role().borrow().clone();
-        let (counters, status) = (self.0.counters(), self.0.status());
-        let is_open = self.0.applied().borrow().is_some();
-        StoreState {
-            leads: role.leads,
-            term: role.term,
-            last_log: role.last_log,
-            last_applied: role.last_applied,
-            voters: role.voters as u64,
-            votes: role.votes,
-            syncs: counters.syncs.load(Ordering::Relaxed),
-            sync_time: Duration::from_nanos(counters.sync_nanos.load(Ordering::Relaxed)),
-            commands: counters.commands.load(Ordering::Relaxed),
-            clock_offset_secs: self.0.clock_offset_secs(),
-            problems: ProblemKind::ALL.map(|kind| (kind.as_str(), status.has(kind))).into(),
-            version: is_open.then_some(status.version),
-            free_bytes: status.free_bytes,
-            queued_bytes: is_open.then_some(status.request_bytes),
-            quota_bytes: is_open.then(|| self.0.quota().total_bytes),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use slimfaas_config::{ClusterSource, Config};
 use slimfaas_proxy::port_guard::PortGuard;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_runtime::net;
-use slimfaas_telemetry::metrics::{Metrics, MetricsError};
 
 use crate::api::dashboard::Dashboard;
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
@@ -59,8 +59,8 @@ pub(super) fn status(
     history: &Arc<History>,
     asynchronous: Option<&Asynchronous>,
     jobs: Option<&Jobs>,
-    metrics: &Metrics,
-) -> Result<(StatusStream, StatusWorker), MetricsError> {
+    instruments: &Instruments,
+) -> (StatusStream, StatusWorker) {
     let sources = StatusSources {
         table: Arc::clone(&source.table),
         history: Arc::clone(history),
@@ -81,9 +81,9 @@ pub(super) fn status(
     };
     let (stream, worker) = stream::channel(sources, &config.dashboard);
     let (anonymous, known) = (stream.clone(), stream.clone());
-    metrics.add_budget("anonymous_viewers", move || anonymous.viewers()[0])?;
-    metrics.add_budget("viewers", move || known.viewers()[1])?;
-    Ok((stream, worker))
+    instruments.budget("anonymous_viewers", move || anonymous.viewers()[0]);
+    instruments.budget("viewers", move || known.viewers()[1]);
+    (stream, worker)
 }
 
 /// A link that opens the dashboard on this machine.

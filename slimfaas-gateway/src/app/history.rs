@@ -5,21 +5,24 @@ use std::sync::Arc;
 use slimfaas_model::function::FunctionId;
 use slimfaas_scaler::ScaleObserver;
 use slimfaas_scaler::decide::{Decision, Reason};
+use slimfaas_table::Table;
 use slimfaas_table::cluster::ScaleError;
 use slimfaas_table::view::Function;
-use slimfaas_telemetry::metrics::Metrics;
 
 use crate::history::History;
 
 /// The observers of the scaler.
 pub(super) struct ScaleLog {
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) table: Arc<Table>,
     pub(super) history: Arc<History>,
 }
 
 impl ScaleObserver for ScaleLog {
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
-        self.metrics.scale_decided(function, from, to, reason.as_str());
+        if let Some(function) = self.table.view().function(function) {
+            let direction = if to > from { "up" } else { "down" };
+            *function.live.scale_decisions.lock().entry((direction, reason.as_str())).or_default() += 1;
+        }
     }
 
     fn refused(&self, function: &FunctionId, error: &ScaleError) {

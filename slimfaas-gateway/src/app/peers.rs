@@ -9,9 +9,9 @@ use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_peer::activity::{Activity, PeerSilence};
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_scaler::{Authority, WakeHandle};
 use slimfaas_table::Table;
-use slimfaas_telemetry::metrics::{Metrics, MetricsError};
 use tokio::sync::watch;
 
 use crate::app::source::Peers;
@@ -25,32 +25,21 @@ pub(super) struct Channel {
     concurrency_limit: Option<ConcurrencyLimiter>,
 }
 
-/// The reason why the peer port cannot be set up.
-#[derive(Debug, thiserror::Error)]
-pub enum PeersError {
-    /// The port cannot be bound, or its keys cannot be loaded.
-    #[error(transparent)]
-    Bind(#[from] BindError),
-    /// The peer metrics cannot be registered.
-    #[error(transparent)]
-    Metrics(#[from] MetricsError),
-}
-
 impl Channel {
     /// Binds the peer port. Calls on other nodes wake functions by `wake`.
     pub(super) fn bind(
         config: &Config,
         peers: &Peers,
         table: &Arc<Table>,
-        metrics: &Metrics,
+        instruments: &Instruments,
         wake: WakeHandle,
-    ) -> Result<Self, PeersError> {
+    ) -> Result<Self, BindError> {
         let node = PeerNetwork::bind(PeerNetworkOptions {
             listen: SocketAddr::new(config.listen.address, config.peer.port),
             name: config.pod_name.as_str().into(),
             keys: peers.keys.clone(),
         })?;
-        metrics.add_peers(&node.stats())?;
+        node.stats().register(instruments);
         let activity =
             || Activity::new(&node, Arc::clone(table), peers.membership.clone(), move |function| wake.notify(function));
         let activity = (!peers.share_table).then(activity);

@@ -56,7 +56,10 @@ pub(super) async fn serve(request: Request<Incoming>, name: &str, is_loading: bo
         return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{name} is loading\n"));
     }
     if let Some(guest) = path.strip_prefix("/hello/") {
-        return text(StatusCode::OK, format!("Hello {} from {name}\n", percent_encoding::percent_decode_str(guest).decode_utf8_lossy()));
+        return text(
+            StatusCode::OK,
+            format!("Hello {} from {name}\n", percent_encoding::percent_decode_str(guest).decode_utf8_lossy()),
+        );
     }
     if let Some(code) = path.strip_prefix("/status/") {
         return match code.parse().ok().and_then(|code| StatusCode::from_u16(code).ok()) {

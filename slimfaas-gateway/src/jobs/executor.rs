@@ -18,7 +18,8 @@ use slimfaas_telemetry::trace::{SpanId, TraceContext};
 use slimfaas_telemetry::tracer::Message;
 
 use super::actions::ClusterAction;
-use super::handle::{JobStats, Jobs};
+use super::handle::Jobs;
+use super::stats::outcome;
 use super::trace;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,15 +61,15 @@ fn record(jobs: &Jobs, command: &JobCommand) {
     match command {
         JobCommand::Start { id, .. } => tracing::info!(run = %id, "started a run"),
         JobCommand::Finish { id, end: RunEnd::Succeeded } => {
-            JobStats::count(&stats.succeeded);
+            stats.ended.add(1, &[outcome("succeeded")]);
             tracing::info!(run = %id, "run succeeded");
         }
         JobCommand::Finish { id, end: RunEnd::Failed(reason) } => {
-            JobStats::count(&stats.failed);
+            stats.ended.add(1, &[outcome("failed")]);
             tracing::info!(run = %id, reason, "run failed");
         }
         JobCommand::Fire { run: Some(run), .. } => {
-            JobStats::count(&stats.fired);
+            stats.fired.add(1, &[]);
             tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
         }
         JobCommand::Adopt { id, job, .. } => {

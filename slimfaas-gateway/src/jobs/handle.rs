@@ -1,7 +1,6 @@
 //! The interface to jobs for the gateway's routes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use slimfaas_telemetry::tracer::Tracer;
 
 use super::definitions::Definitions;
 use super::resolve::Requester;
+use super::stats::JobStats;
 use super::trace;
 
 /// Maximum wait for a majority to store a command.
@@ -51,29 +51,6 @@ pub struct Jobs {
     pub stats: Arc<JobStats>,
     /// Tracer of runs; `None` if no traces are exported.
     pub tracer: Option<Arc<Tracer>>,
-}
-
-/// Job counters of this process.
-#[derive(Debug, Default)]
-pub struct JobStats {
-    /// Runs that callers requested from this node.
-    pub asked: AtomicU64,
-    /// Requested runs that this node could not store.
-    pub refused: AtomicU64,
-    /// Schedules that this node fired as the leader.
-    pub fired: AtomicU64,
-    /// Runs whose success this node reported to the log.
-    pub succeeded: AtomicU64,
-    /// Runs whose failure this node reported to the log.
-    pub failed: AtomicU64,
-    /// Failed requests to the cluster about a run.
-    pub not_taken: AtomicU64,
-}
-
-impl JobStats {
-    pub(super) fn count(counter: &AtomicU64) {
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
 }
 
 /// Failure to change a run or a schedule.
@@ -106,7 +83,8 @@ impl Jobs {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
         let stored = self.propose(JobCommand::Run(run)).await;
-        JobStats::count(if stored.is_ok() { &self.stats.asked } else { &self.stats.refused });
+        let counter = if stored.is_ok() { &self.stats.asked } else { &self.stats.refused };
+        counter.add(1, &[]);
         stored.map(|_reply| id)
     }
 

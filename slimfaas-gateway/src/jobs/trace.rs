@@ -3,8 +3,6 @@
 //! The stored variable names the span that asked for the run, or the run's own span if a schedule did. The process of
 //! the run gets the run's own one.
 
-use std::num::NonZeroU64;
-
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{EnvVar, RunSpec};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
@@ -14,7 +12,7 @@ const VARIABLE: &str = "TRACEPARENT";
 /// The span of a run: the random half of its id, so that every node knows it.
 pub(super) fn span_of(run: RunId) -> SpanId {
     let random = u64::from_be_bytes(run.0[8..].try_into().expect("half of sixteen bytes"));
-    SpanId(NonZeroU64::new(random).unwrap_or(NonZeroU64::MIN))
+    SpanId::from(random.max(1))
 }
 
 pub(super) fn read(spec: &RunSpec) -> Option<TraceContext> {
@@ -25,7 +23,7 @@ pub(super) fn read(spec: &RunSpec) -> Option<TraceContext> {
 /// Sets the context of a new run, unless its definition or its caller has set one.
 pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
     if !spec.environments.iter().any(|variable| variable.name == VARIABLE) {
-        let value = Some(text(context));
+        let value = Some(context.header());
         spec.environments.push(EnvVar { name: VARIABLE.to_owned(), value, ..EnvVar::default() });
     }
 }
@@ -35,12 +33,8 @@ pub(super) fn hand_over(run: RunId, spec: &mut RunSpec) {
     let context = read(spec).filter(|context| context.is_sampled);
     let variable = spec.environments.iter_mut().find(|variable| variable.name == VARIABLE);
     if let (Some(context), Some(variable)) = (context, variable) {
-        variable.value = Some(text(&TraceContext { span: span_of(run), ..context }));
+        variable.value = Some(TraceContext { span: span_of(run), ..context }.header());
     }
-}
-
-fn text(context: &TraceContext) -> String {
-    String::from_utf8_lossy(&context.header()).into_owned()
 }
 
 #[cfg(test)]
@@ -54,7 +48,7 @@ mod tests {
         let mut spec = RunSpec::default();
         assert_eq!(read(&spec), None);
         store(&mut spec, &context(span_of(id)));
-        store(&mut spec, &context(SpanId(NonZeroU64::MAX)));
+        store(&mut spec, &context(SpanId::from(u64::MAX)));
         assert_eq!(read(&spec), Some(context(span_of(id))));
         assert_eq!(span_of(id).to_string(), "8000000000000001");
     }

@@ -23,7 +23,7 @@ use tokio::task::{self, JoinError, JoinSet};
 
 use super::actions::{self, ClusterAction, DueSchedule, RunActions, RunsInput};
 use super::executor::{self, RetryLater, current_view, propose, spec_of};
-use super::handle::{JobStats, Jobs};
+use super::handle::Jobs;
 use super::reasons::ReportedCauses;
 use super::resolve::{Requester, resolve, resolve_configured};
 use super::trace::span_of;
@@ -328,7 +328,7 @@ impl JobsWorker {
     }
 
     fn back_off(&mut self, id: RunId) {
-        JobStats::count(&self.jobs.stats.not_taken);
+        self.jobs.stats.not_taken.add(1, &[]);
         let (first, longest) = BACKOFF;
         let times = self.failed.get(&id).map_or(0, |(times, _)| *times);
         let pause = first.saturating_mul(1 << times.min(16)).min(longest);

@@ -17,7 +17,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody};
 use slimfaas_model::spec::CallPolicy;
-use slimfaas_model::stats::{AsyncStats, BudgetState};
+use slimfaas_model::stats::BudgetState;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
 use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture};
@@ -29,6 +29,7 @@ use slimfaas_store::state::queue::request::{LogPosition, Policy, RETRIES_MAX};
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 
 use super::rejection::store_rejection;
+use crate::queue::stats::AsyncStats;
 
 /// Maximum wait for a majority to store a request. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -209,7 +210,7 @@ impl IntakeShared {
         let began = clock::now();
         match self.store.propose(Command::Enqueue(enqueue), STORE_TIMEOUT).await {
             Ok(Reply::Done | Reply::Stale | Reply::Changed { .. }) => {
-                self.stats.stored.record(clock::now().saturating_duration_since(began));
+                self.stats.stored.record(clock::now().saturating_duration_since(began).as_secs_f64(), &[]);
                 Ok(id.to_string())
             }
             Ok(Reply::Refused(limit)) => Err(rejected(Rejection::QueueFull { limit: limit.as_str() })),

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::queue::stats::AsyncStats;
 use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
 use slimfaas_model::spec::{CONCURRENCY_DEFAULT, ConcurrencyLimits};
-use slimfaas_model::stats::AsyncStats;
+use slimfaas_model::stats::{STATUS_CLASSES, status_class};
 use slimfaas_proxy::deliver::{Content, Delivered, Delivery};
 use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
 use slimfaas_runtime::clock::{self, Tick};
@@ -167,7 +168,7 @@ impl QueueWorker {
             Effect::Deliver(delivery) => self.deliver(delivery),
             Effect::Postpone(assignment) => {
                 let (store, id, attempt) = (self.store.clone(), assignment.id, assignment.attempt);
-                self.stats.unsent.fetch_add(1, Ordering::Relaxed);
+                self.stats.count_attempt("unsent");
                 let task = self.attempts.spawn(async move {
                     tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
                     conclude(&store, id, attempt, AttemptEnd::Returned).await
@@ -198,7 +199,7 @@ impl QueueWorker {
         let call = stored.and_then(|stored| head_and_body(stored, &assignment));
         if assignment.try_number == 1 {
             let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
-            self.stats.waited.record(Duration::from_millis(waited));
+            self.stats.waited.record(Duration::from_millis(waited).as_secs_f64(), &[]);
         }
         let function = assignment.function;
         let (store, stats) = (self.store.clone(), Arc::clone(&self.stats));
@@ -380,14 +381,13 @@ async fn signaled(watch: &mut Option<drain::Watch>) {
 
 /// Counts an attempt by its outcome; without one, the core has shut down before it.
 fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
-    stats.attempts.record(took);
-    let without_status = match end {
-        Some(Delivered::Response(response)) => return stats.statuses.count(response.status),
-        Some(Delivered::TimedOut) => &stats.timed_out,
-        Some(Delivered::Failed(_)) => &stats.failed,
-        Some(Delivered::Unsent) | None => &stats.unsent,
-    };
-    without_status.fetch_add(1, Ordering::Relaxed);
+    stats.attempted.record(took.as_secs_f64(), &[]);
+    stats.count_attempt(match end {
+        Some(Delivered::Response(response)) => STATUS_CLASSES[status_class(response.status)],
+        Some(Delivered::TimedOut) => "timeout",
+        Some(Delivered::Failed(_)) => "failed",
+        Some(Delivered::Unsent) | None => "unsent",
+    });
 }
 
 /// Returns the concurrency limit for a function's asynchronous requests.

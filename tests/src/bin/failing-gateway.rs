@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> Result<()> {
     let Loaded { config, .. } = env::from_process()?;
-    slimfaas_telemetry::log::start(&config.log, false)?;
+    slimfaas_telemetry::log::start(&config.log)?;
     let ClusterSource::Fixed(functions) = &config.cluster else { bail!("it needs MOCK_KUBERNETES_FUNCTIONS") };
     let (mut source, _) = source::fixed(functions, &config).map_err(|problems| anyhow!("{problems:?}"))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,6 +1,6 @@
 //! Traces, metrics and logs, as a real collector gets them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread::scope;
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ fn is_installed(test: &str) -> bool {
 }
 
 /// A function that sleeps and subscribes to an event, and a job that prints its trace.
-fn gateway(collector: &Collector, protocol: &str) -> Result<Gateway> {
+fn gateway(variables: &[(&str, &str)]) -> Result<Gateway> {
     let configuration = json!({"DefaultAsync": {"TimeoutRetries": [1], "HttpStatusRetries": [500]}});
     let print = json!(["/bin/sh", "-c", "echo $$TRACEPARENT"]);
     let manifest = format!(
@@ -37,9 +37,7 @@ fn gateway(collector: &Collector, protocol: &str) -> Result<Gateway> {
          SlimFaas/Configuration: '{configuration}'\n\
          jobs:\n  report:\n    command: {print}\n    annotations: {{ SlimFaas/Job: \"true\", SlimFaas/DefaultVisibility: Public }}\n"
     );
-    let endpoint = if protocol == "grpc" { collector.grpc } else { collector.http };
-    let (endpoint, protocol) = (format!("http://{endpoint}"), ("OTEL_EXPORTER_OTLP_PROTOCOL", protocol));
-    Gateway::local_manifest(&manifest, &[("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint), protocol])
+    Gateway::local_manifest(&manifest, variables)
 }
 
 /// Sends a request with a `traceparent` whose trace and span ids consist of `digit`.
@@ -85,13 +83,19 @@ fn check_parent(child: &Value, parent: &Value) {
 
 fn check_traces(protocol: &str) -> Result<()> {
     let collector = Collector::start()?;
-    let gateway = gateway(&collector, protocol)?;
+    let endpoint = format!("http://{}", if protocol == "grpc" { collector.grpc } else { collector.http });
+    let gateway = gateway(&[
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", protocol),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+    ])?;
 
     // A cold start: the parts of the wait, and the call, whose span the function knows.
     let headers = send(&gateway, "GET", "/function/fun/headers", 'a')?.text();
     let spans = eventually("the trace of a cold start", LIMIT, || {
         let spans: Vec<_> = collector.spans().into_iter().filter(|span| span["traceId"] == "a".repeat(32)).collect();
-        Ok((!spans.is_empty()).then_some(spans))
+        // The span of the call is the last one.
+        Ok(spans.iter().any(|span| span["kind"] == CLIENT).then_some(spans))
     })?;
     let server = find(&spans, SERVER, "GET /function/fun");
     assert_eq!(server["parentSpanId"], "a".repeat(16));
@@ -155,6 +159,39 @@ fn traces_connect_calls_with_what_they_cause_over_grpc() -> Result<()> {
     if is_installed("traces_connect_calls_with_what_they_cause_over_grpc") { check_traces("grpc") } else { Ok(()) }
 }
 
+/// Lists the type and the label names of each metric.
+fn shapes(text: &str) -> BTreeSet<String> {
+    let (mut shapes, mut family) = (BTreeSet::new(), "");
+    for line in text.lines() {
+        if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
+            family = name_and_type;
+        } else if !line.starts_with('#') {
+            let pairs = line.split(['{', ',']).skip(1).filter_map(|pair| Some(pair.split_once('=')?.0));
+            let labels: Vec<&str> = pairs.filter(|label| *label != "le").collect();
+            shapes.insert(format!("{family} {}", labels.join(",")).trim_end().to_owned());
+        }
+    }
+    shapes
+}
+
+#[test]
+fn metrics_keep_their_names_labels_and_types() -> Result<()> {
+    let gateway = gateway(&[])?;
+    send(&gateway, "GET", "/function/fun/hello/you", 'a')?;
+    send(&gateway, "POST", "/async-function/fun/hello/you", 'b')?;
+    send(&gateway, "POST", "/publish-event/paid/hello/you", 'c')?;
+    send(&gateway, "POST", "/job/report", 'd')?;
+    for name in ["slimfaas_async_succeeded_total", "slimfaas_event_deliveries_total", "slimfaas_job_runs_ended_total"] {
+        gateway.wait_for_metric(name, &[], 1)?;
+    }
+    // These have a series only at some moments.
+    let is_stable = |shape: &&String| !shape.contains("oldest_ready") && !shape.contains("store_free_bytes");
+    let shapes = shapes(&gateway.get("/metrics")?.text());
+    let shapes: Vec<&str> = shapes.iter().filter(is_stable).map(String::as_str).collect();
+    insta::assert_snapshot!(shapes.join("\n"));
+    Ok(())
+}
+
 /// The series of exported metrics as `/metrics` has them.
 fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
@@ -166,7 +203,8 @@ fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
             let labels = list(&point["attributes"]);
             let text =
                 |label: &Value| format!("{}={}", label["key"].as_str().unwrap_or("?"), label["value"]["stringValue"]);
-            let labels: Vec<String> = labels.iter().map(text).collect();
+            let mut labels: Vec<String> = labels.iter().map(text).collect();
+            labels.sort();
             let mut add = |suffix: &str, bound: Option<String>, value: f64| {
                 let labels = labels.iter().cloned().chain(bound.map(|bound| format!("le=\"{bound}\"")));
                 let labels = labels.collect::<Vec<_>>().join(",");

@@ -136,7 +136,7 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 }
 
 fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
-    log::start(&Log { filter: log, format: LogFormat::Json, no_color: true }, false)?;
+    log::start(&Log { filter: log, format: LogFormat::Json, no_color: true })?;
     runtime()?.block_on(async {
         let termination = Termination::listen().context("cannot listen for signals")?;
         Box::pin(slimfaas_agent::run(options, termination)).await.map_err(anyhow::Error::from)
@@ -145,7 +145,7 @@ fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
 }
 
 fn rotate_key(namespace: &str, step_seconds: u32) -> anyhow::Result<String> {
-    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true }, false)?;
+    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true })?;
     runtime()?.block_on(slimfaas_agent::rotate_key(namespace, Duration::from_secs(step_seconds.into())))?;
     Ok("rotated the tag key\n".to_owned())
 }
@@ -155,7 +155,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
-    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true }, false)?;
+    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true })?;
     let root = match cgroup {
         Some(root) => root,
         None => AgentPaths::find_cgroups()?,

@@ -12,7 +12,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use prometheus::{GaugeVec, IntCounterVec, Opts, Registry, TextEncoder, register_gauge_with_registry, register_int_counter_with_registry};
+use prometheus::{
+    GaugeVec, IntCounterVec, Opts, Registry, TextEncoder, register_gauge_with_registry,
+    register_int_counter_with_registry,
+};
 use slimfaas_ebpf::contract::Counter;
 use slimfaas_runtime::net::TcpListener;
 use tokio::task::JoinSet;

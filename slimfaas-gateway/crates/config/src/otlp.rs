@@ -21,6 +21,8 @@ pub struct Otlp {
     pub resource: Vec<(String, String)>,
     /// Interval between metric exports.
     pub metric_interval: Duration,
+    /// Time after which an incomplete batch of spans is exported.
+    pub span_delay: Duration,
     /// Sampling policy for traces.
     pub sampler: TraceSampler,
     /// Prefixes of paths whose requests have no trace, in lower case.
@@ -35,9 +37,6 @@ pub struct OtlpTarget {
     pub url: Uri,
     /// Transport that the collector accepts.
     pub protocol: OtlpProtocol,
-    /// Headers of each export. They are not logged, since they may contain tokens.
-    #[serde(skip)]
-    pub headers: Vec<(String, String)>,
     /// Timeout of one export request.
     pub timeout: Duration,
     /// PEM file with CA certificates to trust instead of the system's.

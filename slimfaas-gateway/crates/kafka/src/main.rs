@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         Ok(options) => options,
         Err(problems) => return report_invalid(&problems),
     };
-    let started = log::start(&Log { filter, format, no_color: false }, false).map_err(anyhow::Error::from);
+    let started = log::start(&Log { filter, format, no_color: false }).map_err(anyhow::Error::from);
     match started.and_then(|()| slimfaas_kafka::run(&options)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -76,7 +76,9 @@ mod tests {
         assert_eq!(id.to_string(), "01234567-89ab-7fff-bfff-ffffffffffff");
         assert_eq!(RequestId::parse(&id.to_string().to_uppercase()), Some(id));
         assert!(RequestId::new(0x0123_4567_89ac, [0; 10]) > id);
-        for text in ["", "01234567-89ab-7fff-bfff-fffffffffff", "01234567-89ab-7fff-bfff-ffffffffffff0", "é", &"0".repeat(32)] {
+        for text in
+            ["", "01234567-89ab-7fff-bfff-fffffffffff", "01234567-89ab-7fff-bfff-ffffffffffff0", "é", &"0".repeat(32)]
+        {
             assert_eq!(RequestId::parse(text), None, "{text}");
         }
         assert_eq!(RequestId::parse("01234567089ab-7fff-bfff-ffffffffffff"), None);

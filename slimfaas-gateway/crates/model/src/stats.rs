@@ -15,12 +15,11 @@ pub const BUCKETS_MICROS: [u64; 19] = {
     bounds
 };
 
-/// A histogram of durations.
+/// A histogram of durations for the dashboard, which cannot read those of the OpenTelemetry SDK.
 #[derive(Debug, Default)]
 pub struct Durations {
     /// Non-cumulative counts. The last bucket has no upper bound.
     buckets: [AtomicU64; BUCKETS_MICROS.len() + 1],
-    sum_micros: AtomicU64,
 }
 
 impl Durations {
@@ -29,19 +28,20 @@ impl Durations {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKETS_MICROS.partition_point(|bound| *bound < micros);
         self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Returns whether the histogram has no observations.
-    pub fn is_empty(&self) -> bool {
-        self.buckets.iter().all(|count| count.load(Ordering::Relaxed) == 0)
+    /// Returns the count of each bucket; the last one is unbounded.
+    pub fn read(&self) -> Vec<u64> {
+        self.buckets.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
+}
 
-    /// Returns the count of each bucket (the last one is unbounded) and the sum in seconds.
-    pub fn read(&self) -> (Vec<u64>, f64) {
-        let counts = self.buckets.iter().map(|count| count.load(Ordering::Relaxed)).collect();
-        (counts, Duration::from_micros(self.sum_micros.load(Ordering::Relaxed)).as_secs_f64())
-    }
+/// Methods that metrics and spans name. All others count as one, since clients can invent names.
+pub const METHODS: [&str; 7] = ["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS"];
+
+/// Returns the index of an HTTP status in [`STATUS_CLASSES`].
+pub fn status_class(status: u16) -> usize {
+    usize::from(status / 100).clamp(1, STATUS_CLASSES.len()) - 1
 }
 
 /// Labels of status classes.
@@ -54,13 +54,17 @@ pub struct StatusCounts([AtomicU64; STATUS_CLASSES.len()]);
 impl StatusCounts {
     /// Counts one response with this HTTP status.
     pub fn count(&self, status: u16) {
-        let class = usize::from(status / 100).clamp(1, STATUS_CLASSES.len());
-        self.0[class - 1].fetch_add(1, Ordering::Relaxed);
+        self.0[status_class(status)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts in the order of [`STATUS_CLASSES`].
     pub fn read(&self) -> [u64; STATUS_CLASSES.len()] {
         std::array::from_fn(|i| self.0[i].load(Ordering::Relaxed))
+    }
+
+    /// Lists the classes that have occurred, with their counts.
+    pub fn occurred(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+        STATUS_CLASSES.into_iter().zip(self.read()).filter(|(_, count)| *count > 0)
     }
 }
 
@@ -81,89 +85,6 @@ impl Work {
             busy_millis: self.busy_millis.saturating_sub(former.busy_millis),
         }
     }
-}
-
-/// Statistics of asynchronous calls on this gateway.
-#[derive(Debug, Default)]
-pub struct AsyncStats {
-    /// Time from the end of the request body until a quorum has persisted the request.
-    pub stored: Durations,
-    /// Time from the commit of a request to its first attempt.
-    pub waited: Durations,
-    /// Duration of delivery attempts.
-    pub attempts: Durations,
-    /// Attempts that received a response, by status class.
-    pub statuses: StatusCounts,
-    /// Attempts that timed out.
-    pub timed_out: AtomicU64,
-    /// Attempts that failed without a response, other than by timeout.
-    pub failed: AtomicU64,
-    /// Attempts that were released unsent, so that a peer makes them.
-    pub unsent: AtomicU64,
-}
-
-/// Queue depths and cumulative counters of one function.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct QueueDepths {
-    /// Name of the function.
-    pub function: String,
-    /// Namespace of the function.
-    pub namespace: String,
-    /// Requests that are ready for delivery.
-    pub ready: u64,
-    /// Requests with an attempt in flight.
-    pub running: u64,
-    /// Requests that the function accepted with 202 and whose callback is pending.
-    pub accepted: u64,
-    /// Requests that wait for a retry.
-    pub waiting: u64,
-    /// Dead letters.
-    pub dead: u64,
-    /// Total requests enqueued.
-    pub enqueued: u64,
-    /// Total requests rejected.
-    pub refused: u64,
-    /// Total requests delivered successfully.
-    pub succeeded: u64,
-    /// Total attempts that failed.
-    pub failed_attempts: u64,
-    /// Total dead letters deleted because of a limit on their number or size.
-    pub dead_evicted: u64,
-}
-
-/// The state of this gateway's Raft store.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreState {
-    /// This gateway is the Raft leader.
-    pub leads: bool,
-    /// Current Raft term.
-    pub term: u64,
-    /// Index of the last log entry.
-    pub last_log: u64,
-    /// Index of the last entry applied to the state machine.
-    pub last_applied: u64,
-    /// Number of voters in the membership.
-    pub voters: u64,
-    /// This gateway is a voter.
-    pub votes: bool,
-    /// Total disk syncs.
-    pub syncs: u64,
-    /// Total time spent in disk syncs.
-    pub sync_time: Duration,
-    /// Total commands applied.
-    pub commands: u64,
-    /// Seconds by which this gateway's clock is ahead of the log's time.
-    pub clock_offset_secs: i64,
-    /// Every kind of problem, and whether the store has it.
-    pub problems: Vec<(&'static str, bool)>,
-    /// Cluster version; `None` while the store is closed.
-    pub version: Option<u32>,
-    /// Free bytes of the volume, if they were measured.
-    pub free_bytes: Option<u64>,
-    /// Bytes of all queued requests, including dead letters; `None` while the store is closed.
-    pub queued_bytes: Option<u64>,
-    /// Limit of `queued_bytes`; `None` while the store is closed.
-    pub quota_bytes: Option<u64>,
 }
 
 /// Statistics of the body files on this gateway.
@@ -200,38 +121,6 @@ pub struct BudgetState {
     pub revoked: u64,
 }
 
-/// Current runs of one job.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JobDepths {
-    /// Name of the job.
-    pub job: String,
-    /// Namespace of the job.
-    pub namespace: String,
-    /// Runs that wait to start.
-    pub queued: u64,
-    /// Runs that have started and not finished.
-    pub started: u64,
-    /// Finished runs that are still retained.
-    pub finished: u64,
-}
-
-/// Cumulative job counters of this gateway.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct JobCounts {
-    /// Run requests that were queued.
-    pub asked: u64,
-    /// Run requests that were rejected.
-    pub refused: u64,
-    /// Runs queued by a schedule.
-    pub fired: u64,
-    /// Runs that succeeded.
-    pub succeeded: u64,
-    /// Runs that failed.
-    pub failed: u64,
-    /// Failed requests to the cluster to start or delete a run.
-    pub not_taken: u64,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -242,9 +131,8 @@ mod tests {
         for micros in [0, 500, 501, 1_000_000_000] {
             durations.record(Duration::from_micros(micros));
         }
-        let (counts, sum) = durations.read();
+        let counts = durations.read();
         assert_eq!((counts[0], counts[1], counts[19]), (2, 1, 1));
-        assert!((sum - 1_000.001_001).abs() < 1e-9);
     }
 
     #[test]

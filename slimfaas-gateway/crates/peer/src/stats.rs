@@ -1,16 +1,19 @@
 //! Counters of the peer port.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use slimfaas_runtime::metrics::{Instruments, KeyValue, Measurement, Series};
 
 use crate::service::{CallError, CallKind};
 
 /// The outcomes of calls, as labels of metrics.
-pub const OUTCOMES: [&str; 4] = ["done", "failed", "not-done", "unknown"];
+const OUTCOMES: [&str; 4] = ["done", "failed", "not-done", "unknown"];
 
 /// Counters and gauges of one gateway's peer port.
 #[derive(Debug, Default)]
 pub struct PeerStats {
-    /// Outgoing calls, by [`CallKind::ALL`] and [`OUTCOMES`].
+    /// Outgoing calls, by [`CallKind::ALL`] and outcome: done, failed, not done, unknown.
     pub calls: [[AtomicU64; OUTCOMES.len()]; CallKind::ALL.len()],
     /// Incoming calls, by [`CallKind::ALL`].
     pub served: [AtomicU64; CallKind::ALL.len()],
@@ -31,6 +34,47 @@ pub struct PeerStats {
 }
 
 impl PeerStats {
+    /// Declares the metrics of the peer port.
+    pub fn register(self: Arc<Self>, instruments: &Instruments) {
+        let occurred = |count: &AtomicU64| Some(count.load(Ordering::Relaxed)).filter(|count| *count > 0);
+        let kind = |kind: CallKind| KeyValue::new("kind", kind.as_str());
+        instruments
+            .observe(self)
+            .counter("slimfaas_peer_calls_total", "Calls from this gateway to peers.", move |stats, series| {
+                for called in CallKind::ALL {
+                    for (outcome, count) in OUTCOMES.into_iter().zip(&stats.calls[called.index()]) {
+                        series.labelled(&[kind(called), KeyValue::new("outcome", outcome)], occurred(count));
+                    }
+                }
+            })
+            .counter("slimfaas_peer_served_total", "Calls from peers to this gateway.", move |stats, series| {
+                for served in CallKind::ALL {
+                    series.labelled(&[kind(served)], occurred(&stats.served[served.index()]));
+                }
+            })
+            .counter("slimfaas_peer_bytes_total", "Bytes on peer connections.", |stats, series| {
+                by_direction(series, [("sent", &stats.bytes_sent), ("received", &stats.bytes_received)]);
+            })
+            .amount(
+                "slimfaas_peer_connections",
+                "Open peer connections, by initiator: this gateway (outgoing) or the peer (incoming).",
+                |stats, series| by_direction(series, [("outgoing", &stats.outgoing), ("incoming", &stats.incoming)]),
+            )
+            .counter(
+                "slimfaas_peer_handshakes_failed_total",
+                "Peer connections that ended before both sides had authenticated.",
+                |stats, series| {
+                    let (outgoing, incoming) = (&stats.handshakes_failed_outgoing, &stats.handshakes_failed_incoming);
+                    by_direction(series, [("outgoing", outgoing), ("incoming", incoming)]);
+                },
+            )
+            .gauge(
+                "slimfaas_peers_silent",
+                "Ready gateways that do not report the activity of their functions; nothing is scaled down meanwhile.",
+                |stats, series| series.single(&stats.silent),
+            );
+    }
+
     pub(crate) fn called<T>(&self, kind: CallKind, result: &Result<T, CallError>) {
         let outcome = match result {
             Ok(_) => 0,
@@ -39,6 +83,12 @@ impl PeerStats {
             Err(CallError::Unknown(_)) => 3,
         };
         self.calls[kind.index()][outcome].fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn by_direction(series: &Series<'_>, values: [(&'static str, impl Measurement); 2]) {
+    for (direction, value) in values {
+        series.labelled(&[KeyValue::new("direction", direction)], value);
     }
 }
 

@@ -20,7 +20,6 @@ use slimfaas_table::activity::Live;
 use slimfaas_table::edges::CallCounts;
 use slimfaas_table::protection::DeniedCaller;
 use slimfaas_table::view::Function;
-use slimfaas_telemetry::traffic::IdentitySource;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
@@ -186,9 +185,9 @@ impl Connection {
     /// the request may still come from a cross-site page.
     pub(crate) fn workload_now(&self) -> Option<Caller> {
         let kernel = self.kernel_workload();
-        let source = if kernel.is_some() { IdentitySource::Kernel } else { IdentitySource::Address };
+        let is_kernel = kernel.is_some();
         let caller = kernel.or_else(|| self.known_caller())?;
-        self.core.gateway.stats.record_identity(source);
+        self.core.gateway.stats.record_identity(is_kernel);
         Some(caller)
     }
 
@@ -196,10 +195,10 @@ impl Connection {
     pub(crate) async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
-            gateway.stats.record_identity(IdentitySource::Kernel);
+            gateway.stats.record_identity(true);
             return caller;
         }
-        gateway.stats.record_identity(IdentitySource::Address);
+        gateway.stats.record_identity(false);
         // Not cached: a pod may become known after its first call, and its address may be reused.
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;

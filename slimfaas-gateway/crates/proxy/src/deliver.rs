@@ -145,7 +145,7 @@ async fn attempt(
         let slot = placement.acquire(&core.gateway, &function, now, attempt > 0, slot_timeout).await;
         let Ok(Some(slot)) = slot else { return Delivered::Unsent };
         if let Some(trace) = trace {
-            trace.sent_to(&slot.endpoint);
+            trace.sent_to(trace::replica(&slot.endpoint));
         }
         let may_call =
             |path: &RequestPath<'_>| is_internal || visibility::of_path(&function.spec, path) == Visibility::Public;

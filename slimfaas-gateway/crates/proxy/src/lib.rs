@@ -4,7 +4,7 @@
 //!
 //! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and [`budget`].
 //! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`], [`upstream`].
-//!    Each stage can end the request with a [`rejection`]; `outcome` logs and counts it.
+//!    Each stage can end the request with a [`rejection`]; `outcome` logs it, and counts it in [`stats`].
 //!    `early_response` finishes an upload that outlives its response. [`web`] has the stages for web applications.
 //! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
 //! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
@@ -42,6 +42,7 @@ mod respond;
 mod retry;
 pub mod router;
 pub mod slot;
+pub mod stats;
 mod streams;
 mod timeouts;
 mod trace;
@@ -68,7 +69,6 @@ use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::{Function, View};
 use slimfaas_table::{CallerIndex, IdentityIndex, Table};
 use slimfaas_telemetry::tracer::{TRACEPARENT, Tracer};
-use slimfaas_telemetry::traffic::TrafficStats;
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
@@ -84,6 +84,7 @@ use crate::rejection::Rejection;
 use crate::request_body::{BodyLimits, ClientBody, RequestBody};
 use crate::router::{FunctionCall, Route};
 use crate::slot::{Slot, SlotUse};
+use crate::stats::TrafficStats;
 use crate::streams::{Stream, StreamExecutor};
 use crate::trace::Trace;
 use crate::upstream::{ForwardFailure, Offer, Outbound, UpstreamResponse};

@@ -206,7 +206,7 @@ async fn serve_connection(
         Box::pin(serve_with_hyper(io, &connection, &server, limits, &mut drain)).await;
     }
     if connection.activity.is_stalled() {
-        gateway.stats.record_slow_readers(1);
+        gateway.stats.slow_readers.add(1, &[]);
     }
 }
 
@@ -286,7 +286,9 @@ async fn watch(connection: &Connection, limits: ClientTimeouts) -> TooSlow {
     loop {
         let now = Tick::of(clock::now());
         let ended = connection.streams.end_too_slow(now, limits.response);
-        connection.core.gateway.stats.record_slow_readers(ended);
+        if ended > 0 {
+            connection.core.gateway.stats.slow_readers.add(ended, &[]);
+        }
         match connection.activity.check(now, limits) {
             Err(fault) => return fault,
             Ok(wait) => tokio::time::sleep(wait.max(Duration::from_millis(1))).await,

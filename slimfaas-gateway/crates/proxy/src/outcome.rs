@@ -147,24 +147,22 @@ impl RequestOutcome {
         self.connection.activity.request_ended(Tick::of(now), self.is_http2);
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
-        stats.ended(&self.method, self.status, took);
+        stats.ended(self.function.as_deref(), &self.method, self.status, took);
         if let Some(function) = &self.function {
             if !self.is_passive {
                 function.live.note_call(Tick::of(now));
             }
-            function.live.statuses.count(self.status);
-            function.live.durations.record(took);
             self.connection.count_call(function, self.status, Tick::of(now));
         }
         match end {
             RequestEnd::Complete => {}
             RequestEnd::Rejected(rejection) => stats.rejected(rejection.name()),
-            RequestEnd::ClientGone => stats.client_gone(),
-            RequestEnd::Cut(_) => stats.record_aborted_response(),
+            RequestEnd::ClientGone => stats.clients_gone.add(1, &[]),
+            RequestEnd::Cut(_) => stats.responses_aborted.add(1, &[]),
         }
         self.log(end, took);
         if let Some(trace) = self.trace.take() {
-            trace::end(&self.connection, trace, &self.summary(end));
+            trace::end(&self.connection, &trace, &self.summary(end));
         }
         now
     }
@@ -183,7 +181,7 @@ impl RequestOutcome {
             status: self.status,
             error,
             is_failure,
-            function: self.function.as_ref(),
+            function: self.function.as_ref().map(|function| &function.id),
         }
     }
 

@@ -5,6 +5,7 @@
 mod backlog;
 mod delivery;
 mod report;
+mod stats;
 
 use std::io;
 use std::rc::Rc;
@@ -21,15 +22,16 @@ use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_runtime::resources::ProcessBudget;
 use slimfaas_table::view::{Endpoint, Function, View};
-use slimfaas_telemetry::events::EventStats;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::backlog::{EventBacklogs, EventUsage};
 use self::delivery::PublishedEvent;
 use self::report::DeliveryReport;
+use self::stats::EventStats;
 use super::body_limits;
 use crate::admission;
 use crate::body::Body;
@@ -101,7 +103,12 @@ impl Events {
     /// # Errors
     ///
     /// Fails if the store's directory is configured but not writable.
-    pub fn open(config: &Config, budget: &ProcessBudget, disk_reserve: u64) -> Result<Self, EventsError> {
+    pub fn open(
+        config: &Config,
+        budget: &ProcessBudget,
+        disk_reserve: u64,
+        instruments: &Instruments,
+    ) -> Result<Self, EventsError> {
         let dir = match &config.store_directory {
             Some(store) => store.join(DIR),
             None => {
@@ -134,7 +141,7 @@ impl Events {
             }
         }
         Ok(Self {
-            stats: Arc::default(),
+            stats: EventStats::register(instruments),
             spool,
             external: config.event_targets.iter().map(ExternalTarget::new).collect(),
             own_namespace: config.namespace.as_str().into(),
@@ -146,11 +153,6 @@ impl Events {
             backlogs: EventBacklogs::default(),
             limits,
         })
-    }
-
-    /// Returns the counters for metrics.
-    pub fn stats(&self) -> Arc<EventStats> {
-        Arc::clone(&self.stats)
     }
 
     /// The budget for bodies in files.
@@ -355,15 +357,14 @@ async fn publish(
     let preferences = Preferences::of(&head.headers);
     upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &[]);
     head.extensions.clear();
-    let counts = events.stats.published(&name);
     let (shown, began) = (Arc::from(&*name), clock::now());
+    let label = events.stats.published(&shown);
     let (sender, traceparent) = trace::begin_send(trace, &shown);
     if let Some(value) = traceparent {
         head.headers.insert(TRACEPARENT, value);
     }
     let publisher = caller.clone();
-    let event =
-        PublishedEvent { name: shown, publisher, sender, head, payload, began, counts, _publishing: publishing };
+    let event = PublishedEvent { name: shown, publisher, sender, head, payload, began, label, _publishing: publishing };
     let event = Rc::new(event);
     let mut reports = fan_out(connection, &event, kib, subscribers, overloaded);
     trace::end_send(trace, None);

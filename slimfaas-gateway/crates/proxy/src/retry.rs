@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_model::delivery::{self, ResponseClass};
@@ -75,7 +74,7 @@ async fn attempts(
         let Ok(_waiting) = WaitingRequest::enter(&function, waiting_max) else { return result };
         // Releases the slot and the connection before the wait.
         drop(result);
-        core.gateway.stats.retries.fetch_add(1, Ordering::Relaxed);
+        core.gateway.stats.retries.add(1, &[]);
         tokio::time::sleep(delay).await;
     }
     forward(core, function, outbound, placement, now, trace).await

@@ -10,7 +10,7 @@ use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Endpoint;
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
-    AttemptResult, DeliveryTrace, Message, RequestSummary, RequestTrace, TRACEPARENT, sender,
+    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT, sender,
 };
 
 use super::Gateway;
@@ -25,6 +25,10 @@ pub(crate) type Trace = Option<Box<RequestTrace>>;
 
 /// The trace of one delivery attempt, if it is traced.
 pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
+
+pub(crate) fn replica(endpoint: &Endpoint) -> Replica {
+    Replica { pod: Arc::clone(&endpoint.pod), address: endpoint.url.address.clone() }
+}
 
 /// Starts the trace of a request. `parent` is the value of `traceparent`.
 pub(crate) fn begin<'p>(
@@ -42,7 +46,7 @@ pub(crate) fn begin<'p>(
 pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
     let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else { return };
     if let Some(receipt) = cold_start {
-        tracer.started_cold(trace, receipt);
+        tracer.started_cold(trace, receipt.parts());
     }
     trace.ready();
 }
@@ -50,7 +54,7 @@ pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&Co
 /// Starts the span of an attempt at `slot`, and sets the request's `traceparent` to it.
 pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl Offer) {
     let Some(trace) = trace else { return };
-    if let Some(header) = trace.begin_attempt(&slot.endpoint, slot.was_queued) {
+    if let Some(header) = trace.begin_attempt(replica(&slot.endpoint), slot.was_queued) {
         request.set_header(TRACEPARENT, header);
     }
 }
@@ -104,7 +108,7 @@ pub(crate) fn begin_event(
     // Without a context, the publisher's request has no trace.
     let (tracer, sender) = (gateway.tracer.as_ref()?, sender?);
     let mut trace = tracer.begin_delivery(Some(sender), message());
-    trace.sent_to(endpoint);
+    trace.sent_to(replica(endpoint));
     if let Some(header) = trace.header() {
         request.set_header(TRACEPARENT, header);
     }
@@ -114,7 +118,7 @@ pub(crate) fn begin_event(
 /// Ends the span of an attempt. Without a `result` nothing was sent, and the span is discarded.
 pub(crate) fn end_delivery(gateway: &Gateway, trace: AttemptTrace, result: Option<AttemptResult>) {
     if let (Some(tracer), Some(trace), Some(result)) = (&gateway.tracer, trace, result) {
-        tracer.end_delivery(*trace, result);
+        tracer.end_delivery(&trace, result);
     }
 }
 
@@ -127,7 +131,7 @@ pub(crate) fn error_of<R>(failure: &ForwardFailure<R>) -> &'static str {
     }
 }
 
-pub(crate) fn end(connection: &Connection, trace: Box<RequestTrace>, summary: &RequestSummary<'_>) {
+pub(crate) fn end(connection: &Connection, trace: &RequestTrace, summary: &RequestSummary<'_>) {
     let Some(tracer) = &connection.core.gateway.tracer else { return };
     let caller = || match connection.known_caller()? {
         Caller::Pod { workload: caller, .. } | Caller::Job { job: caller } => Some(caller.to_string()),

@@ -45,7 +45,7 @@ impl Ready {
     pub(crate) fn record(&self, gateway: &Gateway, trace: &mut Trace) {
         trace::ready(gateway, trace, self.cold_start.as_deref());
         if let Some(started) = &self.cold_start {
-            gateway.stats.started_cold(started);
+            gateway.stats.started_cold(&self.function, started);
         }
     }
 }
@@ -74,7 +74,6 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
         return Ok(Ready { function: ready, cold_start: None });
     }
     let now = clock::now();
-    function.live.cold_starts.record(now.duration_since(started));
     let waited = function.live.start.receipt(started, now);
     function.live.last_start.record(StartReceipt { at: clock::unix_millis(), waited });
     Ok(Ready { function: ready, cold_start: Some(Box::new(waited)) })

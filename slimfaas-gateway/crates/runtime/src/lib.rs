@@ -2,11 +2,12 @@
 //!
 //! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`] supervises its tasks,
 //! [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down. [`clock`] and [`net`] provide time and
-//! sockets throughout.
+//! sockets throughout, and every crate declares its metrics with [`metrics`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;
 pub mod drain;
+pub mod metrics;
 pub mod net;
 pub mod readiness;
 pub mod resources;

@@ -16,6 +16,7 @@
 pub mod backup;
 pub mod bodies;
 pub mod budget;
+pub mod metrics;
 pub mod private;
 mod raft;
 pub mod state;

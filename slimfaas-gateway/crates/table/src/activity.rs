@@ -1,14 +1,15 @@
 //! Per-function counters of calls, in-flight requests and waiting requests. Local counters are lock-free; remote ones
 //! hold the peers' latest reports.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use slimfaas_model::stats::{Durations, StatusCounts, Work};
 use slimfaas_model::trigger::TriggerResult;
 use slimfaas_runtime::clock::Tick;
+use slimfaas_runtime::metrics::BoundHistogram;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -82,8 +83,12 @@ pub struct Live {
     pub statuses: StatusCounts,
     /// Histogram of request durations.
     pub durations: Durations,
-    /// Requests that found no ready endpoint, by how long they waited for one.
-    pub cold_starts: Durations,
+    /// The function's series of request durations, which is bound at its first request.
+    pub duration_series: OnceLock<BoundHistogram<f64>>,
+    /// Requests that found no ready endpoint, and waited for one.
+    pub cold_starts: AtomicU64,
+    /// Requested changes of the replicas, by direction and reason.
+    pub scale_decisions: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
     /// Phases of the current or latest cold start.
     pub start: StartTrace,
     /// Durations of the current and the previous start, whether or not a request waits for them.

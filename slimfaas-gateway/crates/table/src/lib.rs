@@ -20,6 +20,7 @@ pub mod deliveries;
 pub mod edges;
 mod freezing;
 mod hosts;
+pub mod metrics;
 pub mod permits;
 pub mod pod;
 pub mod probe;

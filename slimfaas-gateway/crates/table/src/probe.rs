@@ -218,6 +218,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use slimfaas_runtime::net::TcpListener;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpSocket;

@@ -1,31 +1,65 @@
-//! Log lines on standard error: text for people, JSON for machines.
+//! Log lines on standard error, as text for people or JSON for machines, and optionally over OTLP.
 
 use std::io::IsTerminal;
+use std::sync::{Arc, OnceLock};
 
-use slimfaas_config::{Log, LogFormat};
+use opentelemetry_appender_tracing::layer::OpenTelemetryTracingBridge;
+use opentelemetry_sdk::logs::{SdkLogger, SdkLoggerProvider};
+use slimfaas_config::{Config, Log, LogFormat};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::otlp::ExportLayer;
+use crate::otlp::{self, Export, LogQueue, TargetError};
 
-/// An invalid log filter.
+/// The export of log lines. It belongs to the process, also if that has several gateways.
+pub(crate) static EXPORTED: OnceLock<(SdkLoggerProvider, Arc<Export>)> = OnceLock::new();
+
+/// The reason why logging cannot start.
 #[derive(Debug, thiserror::Error)]
-#[error("bad log filter {filter:?}: {reason} (an example of a good one: info,access=debug)")]
-pub struct FilterError {
-    filter: String,
-    reason: String,
+pub enum LogError {
+    /// The filter cannot be parsed.
+    #[error("bad log filter {filter:?}: {reason} (an example of a good one: info,access=debug)")]
+    Filter {
+        /// The configured filter.
+        filter: String,
+        /// The parser's message.
+        reason: String,
+    },
+    /// The exporter cannot be set up.
+    #[error(transparent)]
+    Target(#[from] TargetError),
 }
 
-/// Installs the process-wide logger; call it once. With `is_exported`, lines also go to [`crate::otlp::Exporter`].
+/// Installs the process-wide logger; call it once.
 ///
 /// # Errors
 /// Fails if the filter cannot be parsed.
-pub fn start(log: &Log, is_exported: bool) -> Result<(), FilterError> {
+pub fn start(log: &Log) -> Result<(), LogError> {
+    install(log, None)
+}
+
+/// Like [`start`], and also exports lines if that is configured. They get a quarter of `backlog_bytes`.
+///
+/// # Errors
+/// Fails if the filter cannot be parsed, or the exporter cannot be set up.
+pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogError> {
+    let Some(target) = &config.otlp.logs else { return start(&config.log) };
+    let queue = LogQueue::start(target, backlog_bytes / 4)?;
+    let export = Arc::clone(&queue.export);
+    let provider = SdkLoggerProvider::builder().with_resource(otlp::resource(config)).with_log_processor(queue).build();
+    let (provider, _) = EXPORTED.get_or_init(|| (provider, export));
+    install(&config.log, Some(OpenTelemetryTracingBridge::new(provider)))
+}
+
+fn install(
+    log: &Log,
+    bridge: Option<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>>,
+) -> Result<(), LogError> {
     let filter = EnvFilter::builder()
         .parse(&log.filter)
-        .map_err(|error| FilterError { filter: log.filter.clone(), reason: error.to_string() })?;
-    let base = tracing_subscriber::registry().with(filter).with(is_exported.then_some(ExportLayer));
+        .map_err(|error| LogError::Filter { filter: log.filter.clone(), reason: error.to_string() })?;
+    let base = tracing_subscriber::registry().with(filter).with(bridge);
     let lines = fmt::layer().with_writer(std::io::stderr);
     match log.format {
         LogFormat::Text => base.with(lines.with_ansi(std::io::stderr().is_terminal() && !log.no_color)).init(),

@@ -1,288 +1,231 @@
-//! Exports traces, metrics and logs to a collector. For each signal, one loop encodes batches (`spans`, `metrics`,
-//! `logs`), and another one sends them (`send`); between them, `pending` bounds the memory while the collector is
-//! unreachable. Nothing else in the process waits for either.
+//! Exports traces, metrics and logs with the SDK's batch processors and `opentelemetry-otlp`, on a thread for each.
+//!
+//! Exporters retry until the collector is back. Meanwhile an [`Export`] limits the memory of what waits and counts what
+//! is lost, which the SDK does not. `transport` has the connections, and `logs` prepares log records.
 
 mod logs;
-mod metrics;
-mod pending;
-mod send;
-mod span_batch;
-mod spans;
+mod transport;
 
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use opentelemetry_proto::tonic::collector::logs::v1::ExportLogsServiceRequest;
-use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
-use opentelemetry_proto::tonic::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
-use opentelemetry_proto::tonic::metrics::v1::{ResourceMetrics, ScopeMetrics};
-use opentelemetry_proto::tonic::resource::v1::Resource;
-use prost::Message as _;
-use slimfaas_config::otlp::Otlp;
-use slimfaas_model::backoff::Backoff;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::drain;
+use http::Uri;
+use opentelemetry::KeyValue;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::metrics::data::{AggregatedMetrics, MetricData, ResourceMetrics};
+use opentelemetry_sdk::metrics::exporter::PushMetricExporter;
+use opentelemetry_sdk::metrics::{PeriodicReader, Temporality};
+use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _};
+use parking_lot::Mutex;
+use slimfaas_config::otlp::OtlpTarget;
+use slimfaas_config::{ClusterSource, Config};
+use slimfaas_runtime::metrics::Instruments;
+use tokio::runtime::{Builder, Runtime};
 
-pub(crate) use self::logs::ExportLayer;
-use self::metrics::Period;
-use self::pending::{ExportQueue, OtlpMessage};
-pub use self::send::TargetError;
-use self::send::{Collector, SendFailure};
-use self::span_batch::SpanBatch;
-use crate::export_stats::{DropReason, ExportStats, Signal};
-use crate::metrics::Metrics;
-use crate::outbox::{BATCH, Outbox};
-use crate::tracer::Tracer;
+pub(crate) use self::logs::LogQueue;
+pub use self::transport::TargetError;
+use self::transport::exporter;
 
-/// Name of the instrumentation scope. Users filter by it, so it does not follow the name of this crate.
-const SCOPE_NAME: &str = "slimfaas-gateway";
+/// Memory that a waiting span is assumed to take, in bytes: the average of a request's spans with the longest path.
+const SPAN_BYTES: usize = 1024;
 
-/// Log target of this module, and the prefix of those of its submodules.
-const LOG_TARGET: &str = module_path!();
+/// Duration of an export after which the collector counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Initial and maximum backoff before a message is sent again.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Drives the exporters' connections, on the threads of the SDK that wait for them.
+static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("a starting process can open files"));
 
-/// Timeout of the final flush at shutdown.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The worker that exports one gateway's telemetry.
-pub struct Exporter {
-    /// Bytes of all signals that are buffered while the collector is unreachable.
-    bytes_max: usize,
-    resource: Resource,
-    stats: Arc<ExportStats>,
-    traces: Option<(Collector, Arc<Tracer>)>,
-    metrics: Option<(Collector, Arc<Metrics>, Duration)>,
-    logs: Option<(Collector, &'static Outbox<LogRecord>)>,
+/// The state of one signal's export. Its items are spans, data points or log records.
+#[derive(Debug, Default)]
+pub(crate) struct Export {
+    signal: &'static str,
+    url: Uri,
+    /// Memory that further items may take, in bytes.
+    free_bytes: AtomicUsize,
+    is_unreachable: AtomicBool,
+    /// The latest failure to connect or to get a response, which the exporter's retries would hide.
+    failure: Mutex<Option<String>>,
+    exported: AtomicU64,
+    /// Items without memory while the collector was reachable.
+    overload: AtomicU64,
+    /// Items without memory while the collector was unreachable.
+    unreachable: AtomicU64,
+    /// Items that the collector refused.
+    rejected: AtomicU64,
 }
 
-impl Exporter {
-    /// Creates the exporter, or `None` if no signal is exported. `resource` has the attributes of this gateway. Up to
-    /// `bytes_max` are buffered while the collector is unreachable.
-    ///
-    /// # Errors
-    /// Fails if the CA certificates for a collector cannot be loaded.
-    pub fn new(
-        options: &Otlp,
-        resource: &[(&str, &str)],
-        tracer: Option<Arc<Tracer>>,
-        metrics: Arc<Metrics>,
-        stats: Arc<ExportStats>,
-        bytes_max: usize,
-    ) -> Result<Option<Self>, TargetError> {
-        let target =
-            |signal, target: &Option<_>| target.as_ref().map(|target| Collector::new(signal, target)).transpose();
-        let exporter = Self {
-            bytes_max,
-            resource: describe(options, resource),
-            stats,
-            traces: target(Signal::Traces, &options.traces)?.zip(tracer),
-            metrics: target(Signal::Metrics, &options.metrics)?.map(|to| (to, metrics, options.metric_interval)),
-            logs: target(Signal::Logs, &options.logs)?.and_then(|to| Some((to, logs::lines()?))),
-        };
-        let is_used = exporter.traces.is_some() || exporter.metrics.is_some() || exporter.logs.is_some();
-        Ok(is_used.then_some(exporter))
+impl Export {
+    fn new(signal: &'static str, target: &OtlpTarget, bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { signal, url: target.url.clone(), free_bytes: bytes_max.into(), ..Self::default() })
     }
 
-    /// Exports until `end` is signaled, then flushes for at most two seconds.
-    pub async fn run(self, end: drain::Watch) {
-        let Self { bytes_max, resource, stats, traces, metrics, logs } = &self;
-        let pending = |signal, bytes_max| ExportQueue::new(signal, bytes_max, stats);
-        let traces = async {
-            let Some((collector, tracer)) = traces else { return };
-            let pending = pending(Signal::Traces, bytes_max / 2);
-            futures::join!(
-                encode_spans(tracer, resource, &pending, end.clone()),
-                send_all(collector, &pending, stats, end.clone())
-            );
-        };
-        let metrics = async {
-            let Some((collector, metrics, interval)) = metrics else { return };
-            let pending = pending(Signal::Metrics, bytes_max / 4);
-            futures::join!(
-                encode_metrics(metrics, *interval, resource, &pending, end.clone()),
-                send_all(collector, &pending, stats, end.clone())
-            );
-        };
-        let logs = async {
-            let Some((collector, lines)) = logs else { return };
-            let pending = pending(Signal::Logs, bytes_max / 4);
-            futures::join!(
-                encode_logs(lines, stats, resource, &pending, end.clone()),
-                send_all(collector, &pending, stats, end.clone())
-            );
-        };
-        let mut last_end = end.clone();
-        tokio::select! {
-            _all_ended = async { futures::join!(traces, metrics, logs) } => {}
-            () = async { last_end.signaled().await; tokio::time::sleep(FLUSH_TIMEOUT).await } => {
-                tracing::warn!("the collector did not accept the last telemetry in time; it is lost");
+    /// Reserves memory for one item until it is sent, or counts the item as dropped.
+    fn admit(&self, bytes: usize) -> bool {
+        let reserved =
+            self.free_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free| free.checked_sub(bytes));
+        if reserved.is_err() {
+            let dropped = if self.is_unreachable.load(Ordering::Relaxed) { &self.unreachable } else { &self.overload };
+            dropped.fetch_add(1, Ordering::Relaxed);
+        }
+        reserved.is_ok()
+    }
+
+    /// Blocks until a batch of `items` is sent, and releases its `bytes`. Logs when contact is lost and when it is back.
+    fn send(&self, items: usize, bytes: usize, sending: impl Future<Output = OTelSdkResult>) -> OTelSdkResult {
+        let (signal, url) = (self.signal, &self.url);
+        let result = RUNTIME.block_on(async {
+            let mut sending = pin!(sending);
+            if let Ok(result) = tokio::time::timeout(UNREACHABLE_AFTER, &mut sending).await {
+                return result;
             }
+            self.is_unreachable.store(true, Ordering::Relaxed);
+            let reason = self.failure.lock().take().unwrap_or_else(|| "the collector is busy".to_owned());
+            tracing::warn!(signal, %url, reason, "failed to export telemetry; will retry");
+            let result = sending.await;
+            self.is_unreachable.store(false, Ordering::Relaxed);
+            tracing::info!(signal, %url, "the collector is back");
+            result
+        });
+        self.failure.lock().take();
+        self.free_bytes.fetch_add(bytes, Ordering::AcqRel);
+        let counter = if result.is_ok() { &self.exported } else { &self.rejected };
+        if let (0, Err(reason)) = (counter.fetch_add(items as u64, Ordering::Relaxed), &result) {
+            tracing::warn!(signal, %url, %reason, "the collector rejected telemetry: check the URL and its headers");
+        }
+        result
+    }
+}
+
+/// Declares the metrics of the exports themselves.
+pub(crate) fn register(instruments: &Instruments, exports: Vec<Arc<Export>>) {
+    let signal = |export: &Export| KeyValue::new("signal", export.signal);
+    instruments
+        .observe(exports)
+        .counter(
+            "slimfaas_telemetry_exported_total",
+            "Spans, data points of metrics and log lines that the collector accepted.",
+            move |exports, series| exports.iter().for_each(|it| series.labelled(&[signal(it)], &it.exported)),
+        )
+        .counter(
+            "slimfaas_telemetry_dropped_total",
+            "Spans, data points of metrics and log lines that were lost.",
+            move |exports, series| {
+                for it in exports {
+                    let lost =
+                        [("overload", &it.overload), ("unreachable", &it.unreachable), ("rejected", &it.rejected)];
+                    for (reason, count) in lost {
+                        series.labelled(&[KeyValue::new("reason", reason), signal(it)], count);
+                    }
+                }
+            },
+        );
+}
+
+/// Describes this gateway. The operator's attributes take precedence.
+pub(crate) fn resource(config: &Config) -> Resource {
+    let (namespace, name) = (&*config.namespace, &*config.pod_name);
+    let mut attributes = vec![
+        ("service.name", &*config.otlp.service_name),
+        ("service.version", env!("CARGO_PKG_VERSION")),
+        ("service.namespace", namespace),
+        ("service.instance.id", name),
+    ];
+    if config.cluster == ClusterSource::Kubernetes {
+        attributes.extend([("k8s.namespace.name", namespace), ("k8s.pod.name", name)]);
+    }
+    attributes.extend(config.otlp.resource.iter().map(|(name, value)| (&**name, &**value)));
+    let attributes = attributes.into_iter().map(|(name, value)| KeyValue::new(name.to_owned(), value.to_owned()));
+    Resource::builder_empty().with_attributes(attributes).build()
+}
+
+/// An exporter of `opentelemetry-otlp` whose batches are accounted in an [`Export`].
+#[derive(Debug)]
+pub(crate) struct Accounted<E>(E, Arc<Export>);
+
+/// The spans that wait for their export.
+pub(crate) struct SpanQueue {
+    processor: BatchSpanProcessor,
+    pub(crate) export: Arc<Export>,
+}
+
+impl SpanQueue {
+    pub(crate) fn start(config: &Config, target: &OtlpTarget, bytes_max: usize) -> Result<Self, TargetError> {
+        let export = Export::new("traces", target, bytes_max);
+        let exporter = Accounted(exporter!(SpanExporter, target, &export)?, Arc::clone(&export));
+        let spans_max = bytes_max / SPAN_BYTES + 1;
+        let batches = BatchConfigBuilder::default()
+            .with_max_queue_size(spans_max)
+            .with_max_export_batch_size((spans_max / 4).clamp(1, 512))
+            .with_scheduled_delay(config.otlp.span_delay);
+        let mut processor = BatchSpanProcessor::new(exporter, batches.build());
+        processor.set_resource(&resource(config));
+        Ok(Self { processor, export })
+    }
+
+    pub(crate) fn push(&self, span: SpanData) {
+        if self.export.admit(SPAN_BYTES) {
+            self.processor.on_end(span);
         }
     }
-}
 
-async fn encode_spans(tracer: &Tracer, resource: &Resource, pending: &ExportQueue, mut end: drain::Watch) {
-    let mut batch = SpanBatch::default();
-    while let Some(ended) = collect(tracer.ended(), &mut end).await {
-        for ended in ended {
-            spans::build(&ended, &mut batch);
-            if batch.items >= BATCH as u64 {
-                pending.push(std::mem::take(&mut batch).into_message(resource));
-                // Raft's heartbeats run on the same thread.
-                tokio::task::yield_now().await;
-            }
-        }
-        if batch.items > 0 {
-            pending.push(std::mem::take(&mut batch).into_message(resource));
-        }
-    }
-    pending.close();
-}
-
-async fn encode_logs(
-    lines: &Outbox<LogRecord>,
-    stats: &ExportStats,
-    resource: &Resource,
-    pending: &ExportQueue,
-    mut end: drain::Watch,
-) {
-    while let Some(log_records) = collect(lines, &mut end).await {
-        stats.count_dropped(Signal::Logs, DropReason::Overload, logs::take_lost());
-        let items = log_records.len() as u64;
-        let scope_logs = vec![ScopeLogs { scope: Some(scope()), log_records, ..ScopeLogs::default() }];
-        let resource_logs = ResourceLogs { resource: Some(resource.clone()), scope_logs, ..ResourceLogs::default() };
-        let message = ExportLogsServiceRequest { resource_logs: vec![resource_logs] };
-        pending.push(OtlpMessage { body: message.encode_to_vec().into(), items });
-    }
-    pending.close();
-}
-
-/// Waits for the next batch. After `end`, returns the remaining items and then `None`.
-async fn collect<T>(outbox: &Outbox<T>, end: &mut drain::Watch) -> Option<Vec<T>> {
-    tokio::select! {
-        biased;
-        () = end.signaled() => Some(outbox.take()).filter(|rest| !rest.is_empty()),
-        items = outbox.collect() => Some(items),
+    /// Blocks until the remaining spans are sent.
+    pub(crate) fn shutdown(&self) {
+        self.processor.shutdown().ok();
     }
 }
 
-async fn encode_metrics(
-    metrics: &Arc<Metrics>,
-    interval: Duration,
-    resource: &Resource,
-    pending: &ExportQueue,
-    mut end: drain::Watch,
-) {
-    let started = clock::unix_nanos();
-    let mut is_last = false;
-    while !is_last {
-        is_last = tokio::time::timeout(interval, end.signaled()).await.is_ok();
-        // Some metrics are read from the store's files.
-        let read = Arc::clone(metrics);
-        let Ok(families) = tokio::task::spawn_blocking(move || read.gather()).await else { continue };
-        let metrics = metrics::convert(&families, Period { started, read: clock::unix_nanos() });
-        let items = metrics::count(&metrics);
-        let scope_metrics = vec![ScopeMetrics { scope: Some(scope()), metrics, ..ScopeMetrics::default() }];
-        let resource_metrics =
-            ResourceMetrics { resource: Some(resource.clone()), scope_metrics, ..ResourceMetrics::default() };
-        let message = ExportMetricsServiceRequest { resource_metrics: vec![resource_metrics] };
-        pending.push(OtlpMessage { body: message.encode_to_vec().into(), items });
+impl<E: SpanExporter> SpanExporter for Accounted<E> {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        self.1.send(batch.len(), batch.len() * SPAN_BYTES, self.0.export(batch))
     }
-    pending.close();
-}
 
-/// Sends the batches in order. Logs when contact is lost and when it is back.
-async fn send_all(collector: &Collector, pending: &ExportQueue, stats: &ExportStats, mut end: drain::Watch) {
-    let (signal, url) = (pending.signal, collector.url());
-    let mut backoff = Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1);
-    let dropped = || stats.dropped(signal, DropReason::Unreachable);
-    let mut lost_since = None;
-    let mut has_warned = false;
-    while let Some(batch) = pending.next().await {
-        match collector.send(&batch.body).await {
-            Ok(rejected) => {
-                backoff.reset();
-                stats.count_exported(signal, batch.items.saturating_sub(rejected));
-                stats.count_dropped(signal, DropReason::Rejected, rejected);
-                if let Some(before) = lost_since.take() {
-                    let dropped = dropped() - before;
-                    tracing::info!(signal = signal.as_str(), %url, dropped, "the collector is back");
-                }
-            }
-            Err(SendFailure::Rejected(reason)) => {
-                stats.count_dropped(signal, DropReason::Rejected, batch.items);
-                if !std::mem::replace(&mut has_warned, true) {
-                    let signal = signal.as_str();
-                    tracing::warn!(signal, %url, reason, "the collector rejected telemetry: check the URL and its headers");
-                }
-            }
-            Err(SendFailure::Retry { reason, after }) => {
-                if lost_since.is_none() {
-                    lost_since = Some(dropped());
-                    tracing::warn!(signal = signal.as_str(), %url, reason, "failed to export telemetry; will retry");
-                }
-                pending.put_back(batch);
-                let pause = after.unwrap_or_else(|| backoff.next_delay());
-                if end.is_draining() {
-                    // A collector that restarts at the same time may be back in a moment.
-                    tokio::time::sleep(RETRY_DELAYS.0 / 4).await;
-                } else {
-                    let _is_ending = tokio::time::timeout(pause, end.signaled()).await.is_ok();
-                }
-            }
-        }
+    fn set_resource(&mut self, resource: &Resource) {
+        self.0.set_resource(resource);
     }
 }
 
-fn scope() -> InstrumentationScope {
-    let (name, version) = (SCOPE_NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
-    InstrumentationScope { name, version, ..InstrumentationScope::default() }
+type MetricReader = PeriodicReader<Accounted<opentelemetry_otlp::MetricExporter>>;
+
+/// Starts the periodic export of metrics. They need no backlog: no collection starts while an export is retried.
+pub(crate) fn metric_reader(config: &Config, target: &OtlpTarget) -> Result<(MetricReader, Arc<Export>), TargetError> {
+    let export = Export::new("metrics", target, 0);
+    let exporter = Accounted(exporter!(MetricExporter, target, &export)?, Arc::clone(&export));
+    Ok((PeriodicReader::builder(exporter).with_interval(config.otlp.metric_interval).build(), export))
 }
 
-/// Builds the OTLP resource; the operator's attributes take precedence.
-fn describe(options: &Otlp, own: &[(&str, &str)]) -> Resource {
-    let name = [("service.name", &*options.service_name), ("service.version", env!("CARGO_PKG_VERSION"))];
-    let own = name.iter().chain(own).filter(|(name, _)| !options.resource.iter().any(|(given, _)| given == name));
-    let given = options.resource.iter().map(|(name, value)| text(name, &**value));
-    let attributes = own.map(|(name, value)| text(name, *value)).chain(given);
-    Resource { attributes: attributes.collect(), ..Resource::default() }
+impl<E: PushMetricExporter> PushMetricExporter for Accounted<E> {
+    async fn export(&self, metrics: &ResourceMetrics) -> OTelSdkResult {
+        let all = metrics.scope_metrics().flat_map(|scope| scope.metrics());
+        let points = all.map(|metric| match metric.data() {
+            AggregatedMetrics::F64(data) => count_points(data),
+            AggregatedMetrics::U64(data) => count_points(data),
+            AggregatedMetrics::I64(data) => count_points(data),
+        });
+        self.1.send(points.sum(), 0, self.0.export(metrics))
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        self.0.force_flush()
+    }
+
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.0.shutdown_with_timeout(timeout)
+    }
+
+    fn temporality(&self) -> Temporality {
+        self.0.temporality()
+    }
 }
 
-fn text(name: &str, value: impl Into<String>) -> KeyValue {
-    attribute(name, Value::StringValue(value.into()))
-}
-
-fn attribute(name: &str, value: Value) -> KeyValue {
-    KeyValue { key: name.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
-}
-
-#[cfg(test)]
-mod tests {
-    use slimfaas_table::Table;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn flushes_at_shutdown() {
-        let (stats, resource) = (Arc::default(), Resource::default());
-        // Dropping the trigger signals the drain.
-        let (_, end) = drain::channel();
-
-        let lines = Outbox::new(1);
-        assert!(lines.push(LogRecord::default()).is_ok());
-        let pending = ExportQueue::new(Signal::Logs, usize::MAX, &stats);
-        encode_logs(&lines, &stats, &resource, &pending, end.clone()).await;
-        assert_eq!(pending.next().await.map(|batch| batch.items), Some(1));
-        assert_eq!(pending.next().await, None);
-
-        let metrics = Metrics::new(&Table::new("default"), &Arc::default()).expect("sets up");
-        let pending = ExportQueue::new(Signal::Metrics, usize::MAX, &stats);
-        encode_metrics(&metrics, Duration::MAX, &resource, &pending, end).await;
-        assert!(pending.next().await.is_some_and(|batch| batch.items > 0));
-        assert_eq!(pending.next().await, None);
+fn count_points<T>(data: &MetricData<T>) -> usize {
+    match data {
+        MetricData::Gauge(gauge) => gauge.data_points().count(),
+        MetricData::Sum(sum) => sum.data_points().count(),
+        MetricData::Histogram(histogram) => histogram.data_points().count(),
+        MetricData::ExponentialHistogram(histogram) => histogram.data_points().count(),
     }
 }

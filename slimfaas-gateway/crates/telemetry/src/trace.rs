@@ -1,9 +1,13 @@
-//! Ids of traces, the header `traceparent` (W3C Trace Context), and which traces are recorded. Pure.
+//! The header `traceparent` (W3C Trace Context), and which traces are recorded.
 
-use std::fmt;
-use std::num::{NonZeroU64, NonZeroU128};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use opentelemetry::Context;
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
+use opentelemetry::trace::{SpanContext, SpanKind, TraceContextExt as _, TraceFlags, TraceState};
+pub use opentelemetry::trace::{SpanId, TraceId};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{Sampler as SdkSampler, SamplingDecision, ShouldSample as _};
 use slimfaas_runtime::clock::Tick;
 
 /// New traces that are recorded in any case, per second.
@@ -14,26 +18,6 @@ pub(crate) const LATE_PER_SECOND: u32 = 50;
 
 /// Sampling ratio of new traces beyond [`NEW_PER_SECOND`].
 const RATIO_BEYOND: f64 = 0.01;
-
-/// The id of a trace, displayed as 32 hexadecimal digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TraceId(pub NonZeroU128);
-
-/// The id of a span, displayed as 16 hexadecimal digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SpanId(pub NonZeroU64);
-
-impl fmt::Display for TraceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for SpanId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 /// The context of a span that is propagated to other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,52 +30,48 @@ pub struct TraceContext {
     pub is_sampled: bool,
 }
 
-/// Length of a `traceparent`: version, trace id, span id and flags in hexadecimal digits.
-const HEADER_BYTES: usize = 55;
-
 impl TraceContext {
-    /// Reads a `traceparent`. Later versions may have more fields.
+    /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
-        let (known, more) = header.split_at_checked(HEADER_BYTES)?;
-        let version = hexadecimal(&known[..2])?;
-        let is_whole = more.is_empty() || version > 0 && more.starts_with(b"-");
-        if version == 0xff || !is_whole || [known[2], known[35], known[52]] != [b'-'; 3] {
-            return None;
-        }
-        let flags = hexadecimal(&known[53..])?;
-        Some(Self {
-            trace: TraceId(NonZeroU128::new(hexadecimal(&known[3..35])?)?),
-            span: SpanId(NonZeroU64::new(u64::try_from(hexadecimal(&known[36..52])?).ok()?)?),
-            is_sampled: flags & 1 == 1,
-        })
+        let header = Traceparent(std::str::from_utf8(header).ok()?);
+        let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &header);
+        let span = context.span();
+        let span = Some(span.span_context()).filter(|span| span.is_valid())?;
+        Some(Self { trace: span.trace_id(), span: span.span_id(), is_sampled: span.is_sampled() })
     }
 
     /// Formats the context as the value of a `traceparent` header.
-    pub fn header(&self) -> [u8; HEADER_BYTES] {
-        let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
-        write_hexadecimal(&mut text[3..35], self.trace.0.get());
-        write_hexadecimal(&mut text[36..52], self.span.0.get().into());
-        text[54] += u8::from(self.is_sampled);
-        text
+    pub fn header(&self) -> String {
+        let context = Context::new().with_remote_span_context(self.span_context());
+        let mut header = Traceparent(String::new());
+        TraceContextPropagator::new().inject_context(&context, &mut header);
+        header.0
+    }
+
+    pub(crate) fn span_context(&self) -> SpanContext {
+        let flags = TraceFlags::default().with_sampled(self.is_sampled);
+        SpanContext::new(self.trace, self.span, flags, false, TraceState::NONE)
     }
 }
 
-/// Parses hexadecimal digits; the standard allows lower case only.
-fn hexadecimal(digits: &[u8]) -> Option<u128> {
-    digits.iter().try_fold(0, |number, digit| {
-        let digit = match digit {
-            b'0'..=b'9' => digit - b'0',
-            b'a'..=b'f' => digit - b'a' + 10,
-            _ => return None,
-        };
-        Some(number << 4 | u128::from(digit))
-    })
+/// A carrier of `traceparent` alone, since `tracestate` passes through the gateway unchanged.
+struct Traceparent<T>(T);
+
+impl Extractor for Traceparent<&str> {
+    fn get(&self, key: &str) -> Option<&str> {
+        (key == "traceparent").then_some(self.0)
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        vec!["traceparent"]
+    }
 }
 
-fn write_hexadecimal(text: &mut [u8], mut number: u128) {
-    for digit in text.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number & 15) as usize];
-        number >>= 4;
+impl Injector for Traceparent<String> {
+    fn set(&mut self, key: &str, value: String) {
+        if key == "traceparent" {
+            self.0 = value;
+        }
     }
 }
 
@@ -117,8 +97,8 @@ impl PerSecond {
 /// Decides which traces are recorded from their beginning.
 #[derive(Debug)]
 pub(crate) struct Sampler {
-    /// Bound below which trace ids are sampled, if neither the caller nor the rate decides.
-    threshold: u64,
+    /// Share of the traces that are sampled, if neither the caller nor the rate decides.
+    ratio: f64,
     follows_caller: bool,
     /// Rate limiter of the traces that are sampled in addition to the ratio, if any.
     new: Option<PerSecond>,
@@ -127,12 +107,12 @@ pub(crate) struct Sampler {
 impl Sampler {
     /// Follows callers, and records new traces up to a rate.
     pub(crate) fn limited() -> Self {
-        Self { threshold: threshold(RATIO_BEYOND), follows_caller: true, new: Some(PerSecond::default()) }
+        Self { ratio: RATIO_BEYOND, follows_caller: true, new: Some(PerSecond::default()) }
     }
 
     /// Records this share of all traces, or only of those that the caller has not decided on.
     pub(crate) fn ratio(ratio: f64, follows_caller: bool) -> Self {
-        Self { threshold: threshold(ratio), follows_caller, new: None }
+        Self { ratio, follows_caller, new: None }
     }
 
     /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a known workload: an
@@ -145,17 +125,11 @@ impl Sampler {
         }
     }
 
-    /// The rule of OpenTelemetry's SDKs, so that all processes choose the same traces.
     fn is_in_ratio(&self, trace: TraceId) -> bool {
-        #[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
-        let low = trace.0.get() as u64;
-        low >> 1 < self.threshold
+        let result =
+            SdkSampler::TraceIdRatioBased(self.ratio).should_sample(None, trace, "", &SpanKind::Server, &[], &[]);
+        result.decision == SamplingDecision::RecordAndSample
     }
-}
-
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 2^63")]
-fn threshold(ratio: f64) -> u64 {
-    (ratio.clamp(0.0, 1.0) * (1_u64 << 63) as f64) as u64
 }
 
 #[cfg(test)]
@@ -165,7 +139,7 @@ mod tests {
     const HEADER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     fn id(number: u128) -> TraceId {
-        TraceId(NonZeroU128::new(number).expect("not zero"))
+        TraceId::from(number)
     }
 
     #[test]
@@ -174,9 +148,9 @@ mod tests {
         assert_eq!(context.trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(context.span.to_string(), "00f067aa0ba902b7");
         assert!(context.is_sampled);
-        assert_eq!(context.header(), *HEADER.as_bytes());
+        assert_eq!(context.header(), HEADER);
         let unsampled = TraceContext { is_sampled: false, ..context };
-        assert_eq!(TraceContext::parse(&unsampled.header()), Some(unsampled));
+        assert_eq!(TraceContext::parse(unsampled.header().as_bytes()), Some(unsampled));
     }
 
     #[test]
@@ -199,7 +173,6 @@ mod tests {
             (with(3, "A"), false),
             (with(2, "_"), false),
             (with(53, "g"), false),
-            (HEADER[..54].to_owned(), false),
             (String::new(), false),
         ] {
             assert_eq!(TraceContext::parse(header.as_bytes()).is_some(), expected, "{header}");

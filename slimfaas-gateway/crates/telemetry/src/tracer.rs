@@ -1,109 +1,71 @@
-//! Records the timing of requests and deliveries, so that `otlp::spans` can build their spans when they have ended. An
-//! unsampled request costs its ids and a few clock readings, and can still be recorded if it fails.
+//! Records the timing of requests and deliveries, and builds their `spans` when they have ended. An unsampled request
+//! costs its ids and a few clock readings, and can still be recorded if it fails.
 
-use std::cell::Cell;
-use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher;
-use std::num::{NonZeroU64, NonZeroU128};
+mod spans;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
 use slimfaas_config::otlp::{Otlp, TraceSampler};
+use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_table::start::ColdStart;
-use slimfaas_table::view::{Endpoint, Function};
 
-use crate::export_stats::{DropReason, ExportStats, Signal};
-use crate::outbox::Outbox;
+use self::spans::{RequestSpans, delivery_span};
 use crate::trace::{LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId};
 
 /// The W3C Trace Context header.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Maximum number of ended requests and deliveries that wait for the exporter.
-const ENDED_MAX: usize = 4096;
-
-/// Longest path in a span.
-const PATH_BYTES_MAX: usize = 512;
-
 /// Attempts of one request that have a span.
 const ATTEMPTS_MAX: usize = 32;
 
-/// Starts and samples traces, and buffers the ended ones for the exporter.
+/// Starts and samples traces.
 pub struct Tracer {
     sampler: Sampler,
     late: PerSecond,
     excluded_paths: Vec<String>,
-    ended: Outbox<Ended>,
-    stats: Arc<ExportStats>,
+    export: Box<dyn Fn(SpanData) + Send + Sync>,
 }
 
-/// A recorded request or delivery that has ended.
-pub(crate) enum Ended {
-    Request(EndedRequest),
-    Delivery(EndedDelivery),
+/// The replica that a request or a delivery was sent to.
+pub struct Replica {
+    /// Name of its pod.
+    pub pod: Arc<str>,
+    /// Its address.
+    pub address: Address,
 }
 
-impl Ended {
-    /// Returns the number of spans that the exporter builds from this record.
-    pub(crate) fn span_count(&self) -> u64 {
-        let Self::Request(EndedRequest { trace, .. }) = self else { return 1 };
-        let wake = trace.cold_start.as_ref().map_or(0, |(_, receipt)| 1 + traced_phases(receipt).count());
-        let attempts = trace.first_attempt.iter().chain(&trace.further_attempts);
-        let attempts: usize = attempts.map(|attempt| 1 + usize::from(attempt.queued.is_some())).sum();
-        (1 + wake + attempts + usize::from(trace.sent.is_some())) as u64
-    }
-}
-
-/// Lists the phases of a cold start that get a span: those that took any time.
-pub(crate) fn traced_phases(receipt: &ColdStart) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
-    receipt.parts().filter(|(_, time)| !time.is_zero())
-}
-
-/// The end of a span on the monotonic and the wall clock; the span's other times are relative to it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EndTime {
-    at: Instant,
-    pub(crate) nanos: u64,
-}
-
-impl EndTime {
-    pub(crate) fn now() -> Self {
-        Self { at: clock::now(), nanos: clock::unix_nanos() }
-    }
-
-    pub(crate) fn unix_nanos(&self, instant: Instant) -> u64 {
-        let before = self.at.saturating_duration_since(instant).as_nanos();
-        self.nanos.saturating_sub(u64::try_from(before).unwrap_or(u64::MAX))
-    }
-}
+/// The name and duration of each phase of a cold start.
+type Phases = Vec<(&'static str, Duration)>;
 
 /// The trace of one request, while it runs.
 pub struct RequestTrace {
     /// Context of the request's own span.
-    pub(crate) context: TraceContext,
-    pub(crate) parent: Option<SpanId>,
-    pub(crate) started: Instant,
-    pub(crate) cold_start: Option<(Instant, ColdStart)>,
+    context: TraceContext,
+    parent: Option<SpanId>,
+    started: Instant,
+    cold_start: Option<(Instant, Phases)>,
     /// Time at which a replica was ready for the next attempt.
     ready: Instant,
-    pub(crate) first_attempt: Option<Attempt>,
-    pub(crate) further_attempts: Vec<Attempt>,
-    pub(crate) sent: Option<Box<SentMessage>>,
+    first_attempt: Option<Attempt>,
+    further_attempts: Vec<Attempt>,
+    sent: Option<Box<SentMessage>>,
 }
 
 /// One attempt to send a request to an endpoint.
-pub(crate) struct Attempt {
-    pub(crate) span: SpanId,
-    pub(crate) endpoint: Arc<Endpoint>,
+struct Attempt {
+    span: SpanId,
+    replica: Replica,
     /// Time at which the request began to wait for a slot, if it did.
-    pub(crate) queued: Option<Instant>,
-    pub(crate) started: Instant,
+    queued: Option<Instant>,
+    started: Instant,
     /// Time and result of the response head or of the failure.
-    pub(crate) answered: Option<(Instant, AttemptResult)>,
+    answered: Option<(Instant, AttemptResult)>,
 }
 
 /// The result of one attempt.
@@ -116,27 +78,13 @@ pub enum AttemptResult {
 }
 
 /// A message that a request enqueued or published, to be processed later.
-pub(crate) struct SentMessage {
-    pub(crate) span: SpanId,
-    pub(crate) started: Instant,
-    pub(crate) ended: Option<Instant>,
+struct SentMessage {
+    span: SpanId,
+    started: Instant,
+    ended: Option<Instant>,
     /// Name of the function, event or job.
-    pub(crate) destination: Arc<str>,
-    pub(crate) id: Option<String>,
-}
-
-pub(crate) struct EndedRequest {
-    pub(crate) trace: Box<RequestTrace>,
-    pub(crate) end: EndTime,
-    pub(crate) method: Method,
-    pub(crate) path: Box<str>,
-    pub(crate) is_http2: bool,
-    pub(crate) status: u16,
-    pub(crate) error: Option<&'static str>,
-    pub(crate) function: Option<Arc<Function>>,
-    pub(crate) caller: Option<String>,
-    /// The trace context that the function got says that the trace is not recorded.
-    pub(crate) is_late: bool,
+    destination: Arc<str>,
+    id: Option<String>,
 }
 
 /// The attributes of a request that has ended.
@@ -154,17 +102,17 @@ pub struct RequestSummary<'a> {
     /// The request failed, and the client was not the cause.
     pub is_failure: bool,
     /// The function that the request was routed to, if any.
-    pub function: Option<&'a Arc<Function>>,
+    pub function: Option<&'a FunctionId>,
 }
 
 /// The trace of one attempt to deliver a queued request or an event.
 pub struct DeliveryTrace {
-    pub(crate) context: TraceContext,
+    context: TraceContext,
     /// Span of the request that enqueued or published the message.
-    pub(crate) parent: Option<SpanId>,
-    pub(crate) started: Instant,
-    pub(crate) message: Message,
-    pub(crate) endpoint: Option<Arc<Endpoint>>,
+    parent: Option<SpanId>,
+    started: Instant,
+    message: Message,
+    replica: Option<Replica>,
 }
 
 /// The subject of a delivery: a queued request, an event or a run.
@@ -179,32 +127,15 @@ pub struct Message {
     pub function: Option<FunctionId>,
 }
 
-pub(crate) struct EndedDelivery {
-    pub(crate) context: TraceContext,
-    pub(crate) parent: Option<SpanId>,
-    pub(crate) started_nanos: u64,
-    pub(crate) ended_nanos: u64,
-    pub(crate) message: Message,
-    pub(crate) endpoint: Option<Arc<Endpoint>>,
-    pub(crate) result: AttemptResult,
-    pub(crate) is_late: bool,
-}
-
 impl Tracer {
-    /// Creates a tracer that counts dropped spans in `stats`.
-    pub fn new(options: &Otlp, stats: &Arc<ExportStats>) -> Self {
+    /// Creates a tracer that passes the spans of recorded traces to `export`, which must not block.
+    pub fn new(options: &Otlp, export: impl Fn(SpanData) + Send + Sync + 'static) -> Self {
         let sampler = match options.sampler {
             TraceSampler::Limited => Sampler::limited(),
             TraceSampler::Ratio { ratio, follows_caller } => Sampler::ratio(ratio, follows_caller),
         };
         let excluded_paths = options.excluded_paths.clone();
-        let (late, ended, stats) = (PerSecond::default(), Outbox::new(ENDED_MAX), Arc::clone(stats));
-        Self { sampler, late, excluded_paths, ended, stats }
-    }
-
-    /// Returns the ended traces that wait for the exporter.
-    pub(crate) fn ended(&self) -> &Outbox<Ended> {
-        &self.ended
+        Self { sampler, late: PerSecond::default(), excluded_paths, export: Box::new(export) }
     }
 
     /// Begins the trace of a request, unless its path is excluded. `parent` is the value of `traceparent`, and
@@ -241,9 +172,9 @@ impl Tracer {
 
     /// Records that the request waited for a replica. Its trace is then sampled, with the function's own spans, unless
     /// the caller has decided otherwise.
-    pub fn started_cold(&self, trace: &mut RequestTrace, receipt: &ColdStart) {
+    pub fn started_cold(&self, trace: &mut RequestTrace, phases: impl Iterator<Item = (&'static str, Duration)>) {
         let now = clock::now();
-        trace.cold_start.get_or_insert((now, *receipt));
+        trace.cold_start.get_or_insert_with(|| (now, phases.collect()));
         if !trace.context.is_sampled && trace.parent.is_none() {
             trace.context.is_sampled = self.late.take(Tick::of(now), LATE_PER_SECOND);
         }
@@ -251,25 +182,14 @@ impl Tracer {
 
     /// Ends a trace. It is exported if it is sampled or, within a rate limit, after a failure or a cold start. `caller`
     /// returns the caller's name.
-    pub fn end(&self, trace: Box<RequestTrace>, summary: &RequestSummary<'_>, caller: impl FnOnce() -> Option<String>) {
-        let is_late = !trace.context.is_sampled;
-        let is_notable = summary.is_failure || trace.cold_start.is_some();
-        if is_late && !(is_notable && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)) {
-            return;
+    pub fn end(&self, trace: &RequestTrace, summary: &RequestSummary<'_>, caller: impl FnOnce() -> Option<String>) {
+        if self.is_recorded(&trace.context, summary.is_failure || trace.cold_start.is_some()) {
+            RequestSpans { trace, summary, end: (clock::now(), now()), export: &*self.export }.build(caller());
         }
-        let path = &summary.path[..summary.path.floor_char_boundary(PATH_BYTES_MAX)];
-        self.push(Ended::Request(EndedRequest {
-            trace,
-            end: EndTime::now(),
-            method: summary.method.clone(),
-            path: path.into(),
-            is_http2: summary.is_http2,
-            status: summary.status,
-            error: summary.error,
-            function: summary.function.map(Arc::clone),
-            caller: caller(),
-            is_late,
-        }));
+    }
+
+    fn is_recorded(&self, context: &TraceContext, is_notable: bool) -> bool {
+        context.is_sampled || is_notable && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)
     }
 
     /// Begins the trace of a delivery. `sender` is the message's context; `None` if tracing was off when it was sent.
@@ -281,25 +201,15 @@ impl Tracer {
             None => self.sampler.decide(trace, None, Tick::of(started)),
         };
         let context = TraceContext { trace, span: new_span(), is_sampled };
-        Box::new(DeliveryTrace { context, parent: sender.map(|sender| sender.span), started, message, endpoint: None })
+        Box::new(DeliveryTrace { context, parent: sender.map(|sender| sender.span), started, message, replica: None })
     }
 
     /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after a failure.
-    pub fn end_delivery(&self, trace: DeliveryTrace, result: AttemptResult) {
-        let DeliveryTrace { context, parent, started, message, endpoint } = trace;
-        let end = EndTime::now();
-        let (started_nanos, ended_nanos) = (end.unix_nanos(started), end.nanos);
-        let is_late = !context.is_sampled;
-        self.end_message(EndedDelivery {
-            context,
-            parent,
-            started_nanos,
-            ended_nanos,
-            message,
-            endpoint,
-            result,
-            is_late,
-        });
+    pub fn end_delivery(&self, trace: &DeliveryTrace, result: AttemptResult) {
+        if self.is_recorded(&trace.context, result.is_failure()) {
+            let end = now();
+            (self.export)(delivery_span(trace, (end - trace.started.elapsed(), end), result));
+        }
     }
 
     /// Begins the trace of a run that no request asked for.
@@ -317,29 +227,11 @@ impl Tracer {
         ms: (u64, u64),
         has_failed: bool,
     ) {
-        const NANOS: u64 = 1_000_000;
-        self.end_message(EndedDelivery {
-            context,
-            parent: sender,
-            started_nanos: ms.0.saturating_mul(NANOS),
-            ended_nanos: ms.1.saturating_mul(NANOS),
-            message,
-            endpoint: None,
-            result: if has_failed { AttemptResult::Failed("run-failed") } else { AttemptResult::Status(0) },
-            is_late: !context.is_sampled,
-        });
-    }
-
-    fn end_message(&self, delivery: EndedDelivery) {
-        if !delivery.is_late || delivery.result.is_failure() && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)
-        {
-            self.push(Ended::Delivery(delivery));
-        }
-    }
-
-    fn push(&self, ended: Ended) {
-        if let Err(ended) = self.ended.push(ended) {
-            self.stats.count_dropped(Signal::Traces, DropReason::Overload, ended.span_count());
+        if self.is_recorded(&context, has_failed) {
+            let trace = DeliveryTrace { context, parent: sender, started: clock::now(), message, replica: None };
+            let times = [ms.0, ms.1].map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+            let result = if has_failed { AttemptResult::Failed("run-failed") } else { AttemptResult::Status(0) };
+            (self.export)(delivery_span(&trace, times.into(), result));
         }
     }
 }
@@ -365,12 +257,12 @@ impl RequestTrace {
         self.ready = clock::now();
     }
 
-    /// Begins an attempt on `endpoint`; `was_queued` is true if it waited for a slot. Returns the `traceparent` to
+    /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the `traceparent` to
     /// send, or `None` to keep the caller's.
-    pub fn begin_attempt(&mut self, endpoint: &Arc<Endpoint>, was_queued: bool) -> Option<HeaderValue> {
+    pub fn begin_attempt(&mut self, replica: Replica, was_queued: bool) -> Option<HeaderValue> {
         let (span, started) = (new_span(), clock::now());
         let queued = was_queued.then_some(self.ready);
-        let attempt = Attempt { span, endpoint: Arc::clone(endpoint), queued, started, answered: None };
+        let attempt = Attempt { span, replica, queued, started, answered: None };
         if self.first_attempt.is_none() {
             self.first_attempt = Some(attempt);
         } else if self.further_attempts.len() < ATTEMPTS_MAX - 1 {
@@ -424,15 +316,15 @@ impl DeliveryTrace {
         (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.context))
     }
 
-    /// Records the endpoint that receives the delivery.
-    pub fn sent_to(&mut self, endpoint: &Arc<Endpoint>) {
-        self.endpoint = Some(Arc::clone(endpoint));
+    /// Records the replica that receives the delivery.
+    pub fn sent_to(&mut self, replica: Replica) {
+        self.replica = Some(replica);
     }
 }
 
 /// Formats `context` as the value of a `traceparent` header.
-pub fn header(context: &TraceContext) -> HeaderValue {
-    HeaderValue::from_maybe_shared(Bytes::copy_from_slice(&context.header())).expect("digits and dashes")
+fn header(context: &TraceContext) -> HeaderValue {
+    HeaderValue::try_from(context.header()).expect("digits and dashes")
 }
 
 /// The context in the header `traceparent`.
@@ -440,26 +332,14 @@ pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
     headers.get(TRACEPARENT).and_then(|header| TraceContext::parse(header.as_bytes()))
 }
 
-pub(crate) fn new_trace() -> TraceId {
-    TraceId(NonZeroU128::from(random()) | u128::from(random().get()) << 64)
+fn now() -> SystemTime {
+    clock::utc().into()
 }
 
-pub(crate) fn new_span() -> SpanId {
-    SpanId(random())
+fn new_trace() -> TraceId {
+    RandomIdGenerator::default().new_trace_id()
 }
 
-/// Generates an id with SplitMix64, which is not cryptographically secure.
-fn random() -> NonZeroU64 {
-    thread_local! {
-        static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0));
-    }
-    loop {
-        let state = STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        STATE.set(state);
-        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        if let Some(number) = NonZeroU64::new(mixed ^ (mixed >> 31)) {
-            return number;
-        }
-    }
+fn new_span() -> SpanId {
+    RandomIdGenerator::default().new_span_id()
 }

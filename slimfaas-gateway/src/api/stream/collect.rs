@@ -143,8 +143,8 @@ impl StatusCollector {
             let live = &function.live;
             let mut recent = requests.remove(&function.id).unwrap_or_default();
             let [.., errors] = live.statuses.read();
-            self.part.requests += recent.follow(&live.durations.read().0, errors, self.covered);
-            self.part.cold_starts += recent.follow_starts(live.cold_starts.read().0.iter().sum());
+            self.part.requests += recent.follow(&live.durations.read(), errors, self.covered);
+            self.part.cold_starts += recent.follow_starts(live.cold_starts.load(std::sync::atomic::Ordering::Relaxed));
             self.requests.insert(function.id.clone(), recent);
             for Calls { source, calls: total, errors, .. } in live.callers.read() {
                 let key = (function.id.clone(), source);

@@ -190,7 +190,7 @@ fn invalid(invalid: env::Invalid) -> CliFailure {
 }
 
 fn start_log(config: &Config, warnings: &[Problem]) -> Result<(), CliFailure> {
-    slimfaas_telemetry::log::start(&config.log, config.otlp.logs.is_some()).map_err(anyhow::Error::from)?;
+    slimfaas_gateway::app::start_log(config).map_err(anyhow::Error::from)?;
     warn(warnings);
     Ok(())
 }

@@ -77,9 +77,11 @@ const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
 
 fn owner(peer: SocketAddr, local: SocketAddr, groups: &BTreeMap<i32, Caller>) -> Option<Caller> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
-    let inode = tables.iter().cycle().take(SOCKET_TABLE_READS * tables.len()).find_map(|table| {
-        inode_of(&TcpNetEntries::from_file(table, &SYSTEM).ok()?, peer, local)
-    })?;
+    let inode = tables
+        .iter()
+        .cycle()
+        .take(SOCKET_TABLE_READS * tables.len())
+        .find_map(|table| inode_of(&TcpNetEntries::from_file(table, &SYSTEM).ok()?, peer, local))?;
     let socket = format!("socket:[{inode}]");
     let mut holders = procfs::all().filter(|stat| groups.contains_key(&stat.pgrp) && holds(stat.pid, &socket));
     let first = holders.next()?;

@@ -16,7 +16,7 @@ use slimfaas_runtime::net::client;
 use slimfaas_table::view::Address;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::caller::{LocalCallers, Registration};
 use super::child::SUBCOMMAND;

@@ -69,7 +69,6 @@ pub(super) struct OtlpDraft {
 pub(super) struct TargetDraft {
     pub(super) endpoint: Option<Uri>,
     pub(super) protocol: Option<OtlpProtocol>,
-    pub(super) headers: Option<Vec<(String, String)>>,
     pub(super) timeout: Option<Duration>,
     pub(super) certificate: Option<PathBuf>,
     /// The signal is disabled by `OTEL_…_EXPORTER=none`.

@@ -63,10 +63,7 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         names: &["OTEL_EXPORTER_OTLP_HEADERS"],
         default: "",
         doc: "Headers of each export, percent-encoded, such as the token of a collector. They are not logged.",
-        value: Text(PAIRS, |draft, text| {
-            draft.otlp.all.headers = valid_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text);
-            Ok(())
-        }),
+        value: Text(PAIRS, |draft, text| check_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text)),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_TIMEOUT"],
@@ -97,6 +94,21 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "60000",
         doc: "Milliseconds between two exports of metrics.",
         value: Integer(100..=DAY_MS, |draft, ms| draft.config.otlp.metric_interval = Duration::from_millis(ms)),
+    },
+    EnvOption {
+        names: &["OTEL_BSP_SCHEDULE_DELAY"],
+        default: "1000",
+        doc: "Milliseconds after which an incomplete batch of spans is exported.",
+        value: Integer(1..=DAY_MS, |draft, ms| draft.config.otlp.span_delay = Duration::from_millis(ms)),
+    },
+    EnvOption {
+        names: &["OTEL_EXPORTER_OTLP_COMPRESSION"],
+        default: "",
+        doc: "`gzip` compresses exports.",
+        // The exporter reads it from the environment itself.
+        value: Text("`gzip`, `none`", |_, text| {
+            if matches!(text, "gzip" | "none") { Ok(()) } else { Err("allowed: `gzip`, `none`".to_owned()) }
+        }),
     },
     EnvOption {
         names: &["OTEL_TRACES_SAMPLER"],
@@ -152,9 +164,7 @@ macro_rules! signal_options {
                 default: "",
                 doc: concat!("As `OTEL_EXPORTER_OTLP_HEADERS`, for ", stringify!($signal), "."),
                 value: Text(PAIRS, |draft, text| {
-                    let name = concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS");
-                    draft.otlp.$signal.headers = valid_headers(draft, name, text);
-                    Ok(())
+                    check_headers(draft, concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS"), text)
                 }),
             },
             EnvOption {
@@ -229,18 +239,20 @@ fn timeout(text: &str) -> Result<Option<Duration>, String> {
     ms.map(|ms| Some(Duration::from_millis(ms))).ok_or_else(|| format!("allowed: {TIMEOUT}"))
 }
 
-/// Parses headers. An invalid value is only a warning, because an error would quote it and it may be secret.
-fn valid_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Option<Vec<(String, String)>> {
-    let warn = |reason| draft.warnings.push(Problem::new(name, format!("ignored; {reason}")));
-    headers(text).map_err(warn).ok()
+/// Checks headers, which the exporter reads from the environment itself. An invalid value is only a warning, because an
+/// error would quote it and it may be secret.
+fn check_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Result<(), String> {
+    if !are_headers(text) {
+        draft.warnings.push(Problem::new(name, format!("invalid entries are ignored; allowed: headers as {PAIRS}")));
+    }
+    Ok(())
 }
 
-fn headers(text: &str) -> Result<Vec<(String, String)>, String> {
-    let headers = pairs(text)?;
+fn are_headers(text: &str) -> bool {
     let is_header = |(name, value): &(String, String)| {
         http::HeaderName::try_from(name).is_ok() && http::HeaderValue::try_from(value).is_ok()
     };
-    if headers.iter().all(is_header) { Ok(headers) } else { Err(format!("allowed: headers as {PAIRS}")) }
+    pairs(text).is_ok_and(|headers| headers.iter().all(is_header))
 }
 
 /// Parses `name=value,name=value`, with percent-encoded values (W3C Baggage).
@@ -295,7 +307,6 @@ impl OtlpDraft {
         Some(OtlpTarget {
             url,
             protocol,
-            headers: own.headers.as_ref().or(all.headers.as_ref()).cloned().unwrap_or_default(),
             timeout: own.timeout.or(all.timeout).expect("it has a default"),
             certificate: own.certificate.as_ref().or(all.certificate.as_ref()).cloned(),
         })
@@ -354,16 +365,14 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_decoded_and_not_shown() {
+    fn headers_are_checked_and_not_shown() {
         let otlp = load(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c"),
             ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret, x-tenant=1"),
         ]);
-        let headers = otlp.traces.clone().expect("exported").headers;
-        assert_eq!(headers, [("authorization", "Bearer s3cret"), ("x-tenant", "1")].map(|(a, b)| (a.into(), b.into())));
         assert!(!serde_json::to_string(&otlp).expect("serializable").contains("s3cret"));
         for bad in ["a", "=b", "a=%", "a=%zz", "a b=c", "a=%0a", "a=%é"] {
-            assert!(super::headers(bad).is_err(), "{bad}");
+            assert!(!are_headers(bad), "{bad}");
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::request;
@@ -13,20 +12,22 @@ use slimfaas_model::spec::CallPolicy;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::KeyValue;
 use slimfaas_table::deliveries;
 use slimfaas_table::view::{Endpoint, Function};
-use slimfaas_telemetry::events::{DeliveryOutcome, EventCounts, EventStats};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::mpsc;
 
 use super::backlog::PendingEvent;
 use super::report::DeliveryReport;
+use super::stats::DeliveryOutcome;
 use super::{DeliveryTarget, Publishing};
 use crate::events::spool::Payload;
 use crate::rejection::Rejection;
 use crate::request_body::RequestBody;
 use crate::slot::{self, Slot};
+use crate::stats::InProgress;
 use crate::trace;
 use crate::upstream::{ForwardFailure, Outbound};
 use crate::{Core, SERVICE_PAUSE, exchange, visibility, wake};
@@ -41,7 +42,8 @@ pub(super) struct PublishedEvent {
     pub(super) payload: Payload,
     /// The time at which the body was complete.
     pub(super) began: Instant,
-    pub(super) counts: Arc<EventCounts>,
+    /// The label `event` of its metrics.
+    pub(super) label: KeyValue,
     pub(super) _publishing: Publishing,
 }
 
@@ -86,8 +88,8 @@ pub(super) fn start(
 ) {
     let core = Rc::clone(core);
     tokio::task::spawn_local(async move {
-        let stats = core.gateway.events.stats();
-        let delivering = Delivering::begin(&stats);
+        let stats = &core.gateway.events.stats;
+        let delivering = InProgress::count(&stats.delivering);
         let mut report = DeliveryReport::begin(&target);
         let further = drain.clone();
         let delivery = deliver(&core, &event, target, pending, &mut report, &reports, &further);
@@ -100,30 +102,14 @@ pub(super) fn start(
         // `None`: tasks for the new replicas deliver it.
         let Some(outcome) = outcome else { return };
         let took = event.began.elapsed();
-        stats.deliveries.record(took);
-        event.counts.count(outcome);
+        stats.deliveries.record(took.as_secs_f64(), &[]);
+        stats.delivered(&event.label, outcome);
         report.end(outcome, took);
         if outcome != DeliveryOutcome::Delivered {
             tracing::debug!(?report, "failed to deliver an event");
         }
         let _received = reports.send(report).is_ok();
     });
-}
-
-/// Counts a running delivery until dropped.
-struct Delivering<'a>(&'a EventStats);
-
-impl<'a> Delivering<'a> {
-    fn begin(stats: &'a EventStats) -> Self {
-        stats.delivering.fetch_add(1, Ordering::Relaxed);
-        Self(stats)
-    }
-}
-
-impl Drop for Delivering<'_> {
-    fn drop(&mut self) {
-        self.0.delivering.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 async fn deliver(
@@ -170,7 +156,7 @@ async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, De
         _ => DeliveryOutcome::Overloaded,
     })?;
     if let Some(started) = ready.cold_start {
-        gateway.stats.started_cold(&started);
+        gateway.stats.started_cold(&ready.function, &started);
     }
     Ok(ready.function)
 }
@@ -228,7 +214,7 @@ async fn attempts(
         let Ok(_waiting) = (retry_after > delay).then(|| endpoint.deliveries.begin_wait()).transpose() else {
             return DeliveryOutcome::Overloaded;
         };
-        core.gateway.events.stats().retries.fetch_add(1, Ordering::Relaxed);
+        core.gateway.events.stats.retries.add(1, &[]);
         tokio::time::sleep(delay.max(retry_after.min(RETRY_AFTER_IN_MEMORY_MAX))).await;
     }
 }

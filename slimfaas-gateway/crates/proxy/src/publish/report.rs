@@ -6,7 +6,8 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::{Serialize, Serializer};
 use slimfaas_model::caller::Caller;
-use slimfaas_telemetry::events::DeliveryOutcome;
+
+use super::stats::DeliveryOutcome;
 use tokio::sync::mpsc;
 
 use super::DeliveryTarget;

@@ -47,7 +47,8 @@ pub async fn open(
     let (io, mut tasks) = (TokioIo::new(stream), JoinSet::new());
     let response = match protocol {
         UpstreamProtocol::Http1 => {
-            let (mut sender, connection) = http1::Builder::new().max_buf_size(buffer_bytes.into()).handshake(io).await?;
+            let (mut sender, connection) =
+                http1::Builder::new().max_buf_size(buffer_bytes.into()).handshake(io).await?;
             tasks.spawn(connection);
             sender.send_request(request).await?
         }

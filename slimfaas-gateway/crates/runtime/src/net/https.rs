@@ -1,22 +1,19 @@
-//! HTTP clients for servers that may need TLS.
+//! TLS settings of HTTP clients.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use hyper::body::Body;
 use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector};
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::{Builder, Client};
-use hyper_util::rt::TokioExecutor;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-/// A pooling HTTP client for `http` and `https` URLs, with request bodies of type `B`.
-pub type HttpsClient<B> = Client<HttpsConnector<HttpConnector>, B>;
+/// A connector for the clients of hyper-util and tonic.
+pub type Connector = HttpsConnector<HttpConnector>;
 
 /// The root certificates that a client trusts.
 #[derive(Clone, Copy, Debug)]
@@ -42,20 +39,17 @@ pub enum TrustRootsError {
     System(io::Error),
 }
 
-/// Builds a client that speaks only HTTP/2 if `is_http2` is set, and only HTTP/1.1 otherwise.
+/// Builds a connector for `http` and `https` URLs, which offers only HTTP/2 if `is_http2` is set, and only HTTP/1.1
+/// otherwise.
 ///
 /// # Errors
 ///
 /// Fails if the root certificates cannot be loaded.
-pub fn client<B>(roots: TrustRoots<'_>, is_http2: bool) -> Result<HttpsClient<B>, TrustRootsError>
-where
-    B: Body + Send,
-    B::Data: Send,
-{
+pub fn connector(roots: TrustRoots<'_>, is_http2: bool) -> Result<Connector, TrustRootsError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
-    let tls = tls(roots, is_http2)?;
-    Ok(Builder::new(TokioExecutor::new()).http2_only(is_http2).build((connector, tls).into()))
+    connector.set_nodelay(true);
+    Ok((connector, tls(roots, is_http2)?).into())
 }
 
 pub(super) fn tls(roots: TrustRoots<'_>, is_http2: bool) -> Result<ClientConfig, TrustRootsError> {

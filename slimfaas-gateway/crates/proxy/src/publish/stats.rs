@@ -1,0 +1,129 @@
+//! Metrics of events, by event and by the outcome of each delivery.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+
+use parking_lot::Mutex;
+use slimfaas_runtime::metrics::{Counter, Histogram, Instruments, KeyValue};
+
+/// The outcome of an event at one of its targets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DeliveryOutcome {
+    /// The replica sent a complete response with a status of success.
+    Delivered,
+    /// The replica responded with another status, on the last attempt if that status is retried.
+    Refused,
+    /// The delivery timed out.
+    TimedOut,
+    /// The connection attempt failed.
+    Unreachable,
+    /// The connection was closed before the end of the response.
+    Failed,
+    /// The function had no replica, and is not woken by events.
+    Asleep,
+    /// The function was woken but did not become ready in time.
+    NotWoken,
+    /// The limit of waiting deliveries was reached.
+    Overloaded,
+    /// The function or the replica was removed meanwhile.
+    Gone,
+    /// The gateway shut down.
+    Aborted,
+}
+
+impl DeliveryOutcome {
+    /// Returns the name that metric labels and delivery reports use.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Delivered => "delivered",
+            Self::Refused => "refused",
+            Self::TimedOut => "timed-out",
+            Self::Unreachable => "unreachable",
+            Self::Failed => "failed",
+            Self::Asleep => "asleep",
+            Self::NotWoken => "not-woken",
+            Self::Overloaded => "overloaded",
+            Self::Gone => "gone",
+            Self::Aborted => "cut",
+        }
+    }
+}
+
+/// Maximum number of event names with their own series, which bounds the cardinality. Only events with a subscriber are
+/// counted, so publishers cannot create series.
+const NAMES_MAX: usize = 256;
+
+/// The label of all events beyond [`NAMES_MAX`].
+const OTHERS: &str = "(others)";
+
+/// The instruments of all events.
+pub(super) struct EventStats {
+    names: Mutex<BTreeSet<Arc<str>>>,
+    published: Counter<u64>,
+    outcomes: Counter<u64>,
+    /// Seconds from receiving the whole body to the end of a delivery.
+    pub(super) deliveries: Histogram<f64>,
+    pub(super) retries: Counter<u64>,
+    pub(super) publishing: AtomicI64,
+    pub(super) delivering: AtomicI64,
+}
+
+impl EventStats {
+    pub(super) fn register(instruments: &Instruments) -> Arc<Self> {
+        let by_name = instruments.per_workload();
+        let stats = Arc::new(Self {
+            names: Mutex::default(),
+            published: by_name.labelled_counter("slimfaas_events_published_total", "Events that had subscribers.", []),
+            outcomes: by_name.labelled_counter(
+                "slimfaas_event_deliveries_total",
+                "Deliveries of events that have ended, one for each replica, by outcome.",
+                [],
+            ),
+            deliveries: instruments.histogram(
+                "slimfaas_event_delivery_duration_seconds",
+                "Time from receiving an event's body to the end of a delivery, including waits and all attempts.",
+            ),
+            retries: instruments.counter("slimfaas_event_retries_total", "Retries of event deliveries."),
+            publishing: AtomicI64::new(0),
+            delivering: AtomicI64::new(0),
+        });
+        instruments
+            .observe(Arc::clone(&stats))
+            .amount("slimfaas_events_in_progress", "Events that are being delivered.", |it, to| {
+                to.single(&it.publishing)
+            })
+            .amount("slimfaas_event_deliveries_in_progress", "Deliveries of events that have not ended.", |it, to| {
+                to.single(&it.delivering);
+            });
+        stats
+    }
+
+    /// Counts an event that has subscribers and a complete body; returns the label of its deliveries.
+    pub(super) fn published(&self, name: &Arc<str>) -> KeyValue {
+        let mut names = self.names.lock();
+        let has_series = names.contains(name) || (names.len() < NAMES_MAX && names.insert(Arc::clone(name)));
+        drop(names);
+        let label = if has_series { KeyValue::new("event", Arc::clone(name)) } else { KeyValue::new("event", OTHERS) };
+        self.published.add(1, std::slice::from_ref(&label));
+        label
+    }
+
+    /// Counts a completed delivery of the event with this label.
+    pub(super) fn delivered(&self, event: &KeyValue, outcome: DeliveryOutcome) {
+        self.outcomes.add(1, &[event.clone(), KeyValue::new("outcome", outcome.as_str())]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_beyond_the_limit_share_one_series() {
+        let stats = EventStats::register(&Instruments::default());
+        let label = |number: usize| stats.published(&format!("event-{number}").into()).value.to_string();
+        let labels: BTreeSet<String> = (0..NAMES_MAX + 10).map(label).collect();
+        assert_eq!((labels.len(), &*label(0), &*label(NAMES_MAX)), (NAMES_MAX + 1, "event-0", OTHERS));
+    }
+}

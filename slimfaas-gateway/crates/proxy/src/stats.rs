@@ -1,0 +1,215 @@
+//! Metrics of client requests and connections. Those that SlimFaas (.NET) has keep their names.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use http::Method;
+use slimfaas_ebpf::contract::Verdict;
+use slimfaas_model::stats::{METHODS, StatusCounts};
+use slimfaas_runtime::metrics::{BoundHistogram, Counter, Histogram, Instruments, KeyValue, Series, function_labels};
+use slimfaas_table::start::ColdStart;
+use slimfaas_table::view::Function;
+
+/// Values of `Rejection::name`.
+const REASONS: [&str; 32] = [
+    "not-found",
+    "method-not-allowed",
+    "bad-request",
+    "target-too-long",
+    "invalid-request",
+    "untrusted-origin",
+    "unknown-host",
+    "not-the-dashboard",
+    "token-required",
+    "no-token-exists",
+    "administrator-required",
+    "body-too-large",
+    "body-too-slow",
+    "too-many-connections",
+    "too-many-waiting",
+    "wake-timeout",
+    "start-failed",
+    "slot-timeout",
+    "queue-full",
+    "storage-full",
+    "queue-unavailable",
+    "log-unavailable",
+    "gateway-unreached",
+    "invalid-event",
+    "unsupported-event-format",
+    "events-full",
+    "buffers-full",
+    "too-many-viewers",
+    "function-removed",
+    "connect-failed",
+    "response-timeout",
+    "response-failed",
+];
+
+/// Verdicts of the kernel on accepted connections, in the order of `Verdict`; the last one for nodes without an agent.
+const VERDICTS: [&str; 5] = ["untagged", "known", "foreign", "forged", "no-agent"];
+
+/// The instruments of the data path. Every request updates atomics and bound histograms, which need no lookup.
+pub struct TrafficStats {
+    /// Requests between their head and the end of their response.
+    pub(crate) in_progress: AtomicI64,
+    connections: AtomicI64,
+    /// Responses by [`METHODS`], followed by all other methods.
+    statuses: [StatusCounts; METHODS.len() + 1],
+    durations: BoundHistogram<f64>,
+    function_durations: Histogram<f64>,
+    function_cold_starts: Histogram<f64>,
+    /// Durations of the phases in `ColdStart::PARTS`, followed by the gateway's own share.
+    phases: Vec<BoundHistogram<f64>>,
+    rejections: Counter<u64>,
+    proofs: Counter<u64>,
+    verdicts: Counter<u64>,
+    pub(crate) clients_gone: Counter<u64>,
+    pub(crate) responses_aborted: Counter<u64>,
+    pub(crate) slow_readers: Counter<u64>,
+    pub(crate) retries: Counter<u64>,
+}
+
+impl TrafficStats {
+    /// Declares the metrics.
+    pub fn register(instruments: &Instruments) -> Arc<Self> {
+        let stats = Arc::new(Self::new(instruments));
+        instruments
+            .observe(Arc::clone(&stats))
+            .counter("http_requests_received_total", "Requests that have ended.", |it, to| it.report_requests(to))
+            .amount("http_requests_in_progress", "Requests that have begun and not ended.", |it, to| {
+                to.single(&it.in_progress)
+            })
+            .amount("slimfaas_client_connections", "Open connections of clients.", |it, to| to.single(&it.connections));
+        stats
+    }
+
+    fn new(instruments: &Instruments) -> Self {
+        let phases = instruments.histogram(
+            "slimfaas_cold_start_phase_duration_seconds",
+            "Duration of each phase of a cold start; `gateway` is the gateway's own share.",
+        );
+        let phase = |name: &'static str| phases.bind(&[KeyValue::new("phase", name)]);
+        Self {
+            in_progress: AtomicI64::new(0),
+            connections: AtomicI64::new(0),
+            statuses: Default::default(),
+            durations: instruments
+                .histogram("http_request_duration_seconds", "Time from a request's head to the end of its response.")
+                .bind(&[]),
+            function_durations: instruments.per_workload().histogram(
+                "slimfaas_function_request_duration_seconds",
+                "Time from a call's head to the end of its response, including waits.",
+            ),
+            function_cold_starts: instruments.per_workload().histogram(
+                "slimfaas_function_cold_start_duration_seconds",
+                "Wait of calls that found no ready replica; the count is the number of such calls.",
+            ),
+            phases: ColdStart::PARTS.into_iter().chain(["gateway"]).map(phase).collect(),
+            rejections: instruments.labelled_counter(
+                "slimfaas_rejections_total",
+                "Requests that the gateway refused, by reason.",
+                REASONS.map(|reason| KeyValue::new("reason", reason)),
+            ),
+            proofs: instruments.labelled_counter(
+                "slimfaas_caller_decisions_total",
+                "Access checks of private calls, by the source of the caller's identity: kernel or address.",
+                [true, false].map(proof),
+            ),
+            verdicts: instruments.labelled_counter(
+                "slimfaas_caller_verdicts_total",
+                "Accepted connections, by the kernel's verdict on the caller; `no-agent`: this node has no agent.",
+                VERDICTS.map(|verdict| KeyValue::new("verdict", verdict)),
+            ),
+            clients_gone: instruments.counter(
+                "slimfaas_clients_gone_total",
+                "Requests whose client disconnected before the end of the response (logged as 499).",
+            ),
+            responses_aborted: instruments
+                .counter("slimfaas_responses_cut_total", "Responses that the function aborted after their head."),
+            slow_readers: instruments.counter(
+                "slimfaas_responses_not_taken_total",
+                "Responses that were aborted because their client read them too slowly.",
+            ),
+            retries: instruments
+                .counter("slimfaas_sync_retries_total", "Retries of synchronous calls, as configured by DefaultSync."),
+        }
+    }
+
+    fn report_requests(&self, series: &Series<'_>) {
+        for (method, counts) in METHODS.into_iter().chain(["OTHER"]).zip(&self.statuses) {
+            for (code, count) in counts.occurred() {
+                series.labelled(&[KeyValue::new("code", code), KeyValue::new("method", method)], count);
+            }
+        }
+    }
+
+    /// Records the status and duration of a completed request, and of the call of `function` that it was.
+    pub fn ended(&self, function: Option<&Function>, method: &Method, status: u16, took: Duration) {
+        let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(METHODS.len());
+        self.statuses[method].count(status);
+        let seconds = took.as_secs_f64();
+        self.durations.record(seconds);
+        if let Some(Function { id, live, .. }) = function {
+            live.statuses.count(status);
+            live.durations.record(took);
+            live.duration_series.get_or_init(|| self.function_durations.bind(&function_labels(id))).record(seconds);
+        }
+    }
+
+    /// Records a cold start that a call waited for.
+    pub fn started_cold(&self, function: &Function, receipt: &ColdStart) {
+        function.live.cold_starts.fetch_add(1, Ordering::Relaxed);
+        let waited: Duration = receipt.parts().map(|(_, time)| time).sum();
+        self.function_cold_starts.record(waited.as_secs_f64(), &function_labels(&function.id));
+        let times = receipt.parts().map(|(_, time)| time).chain([receipt.own()]);
+        self.phases.iter().zip(times).for_each(|(phase, time)| phase.record(time.as_secs_f64()));
+    }
+
+    pub(crate) fn rejected(&self, reason: &'static str) {
+        debug_assert!(REASONS.contains(&reason), "{reason} is not in REASONS");
+        self.rejections.add(1, &[KeyValue::new("reason", reason)]);
+    }
+
+    /// Counts a caller that was identified by the kernel's tag, or else by its address.
+    pub(crate) fn record_identity(&self, is_kernel: bool) {
+        self.proofs.add(1, &[proof(is_kernel)]);
+    }
+
+    /// Counts the kernel's verdict on an accepted connection; an unknown one counts as untagged.
+    pub(crate) fn record_verdict(&self, verdict: Option<Verdict>) {
+        let verdict = VERDICTS[verdict.unwrap_or(Verdict::Untagged).as_u32() as usize];
+        self.verdicts.add(1, &[KeyValue::new("verdict", verdict)]);
+    }
+
+    /// Counts an accepted connection on a node without an agent.
+    pub(crate) fn record_no_agent(&self) {
+        self.verdicts.add(1, &[KeyValue::new("verdict", VERDICTS[VERDICTS.len() - 1])]);
+    }
+
+    /// Counts an open client connection until dropped.
+    pub(crate) fn connection(&self) -> InProgress<'_> {
+        InProgress::count(&self.connections)
+    }
+}
+
+fn proof(is_kernel: bool) -> KeyValue {
+    KeyValue::new("proof", if is_kernel { "kernel" } else { "address" })
+}
+
+/// A guard that counts towards a gauge until it is dropped.
+pub(crate) struct InProgress<'a>(&'a AtomicI64);
+
+impl<'a> InProgress<'a> {
+    pub(crate) fn count(gauge: &'a AtomicI64) -> Self {
+        gauge.fetch_add(1, Ordering::Relaxed);
+        Self(gauge)
+    }
+}
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,180 @@
+//! Metrics of Raft, the queues and the body files.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use slimfaas_runtime::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
+
+use crate::Store;
+use crate::bodies::Bodies;
+use crate::state::queue::function::FunctionQueue;
+use crate::status::ProblemKind;
+
+/// Declares all metrics of a store.
+pub fn register(instruments: &Instruments, store: &Store, bodies: &Bodies) {
+    register_raft(instruments, store);
+    register_queues(&instruments.per_workload(), store);
+    register_bodies(instruments, bodies);
+}
+
+fn register_raft(instruments: &Instruments, store: &Store) {
+    // Values that a closed store does not know have no series.
+    let open = |store: &Store| store.applied().borrow().is_some().then(|| store.status());
+    instruments
+        .observe(store.clone())
+        .gauge("slimfaas_store_leads", "1 if this gateway is the Raft leader.", |it, to| {
+            to.single(it.role().borrow().leads)
+        })
+        .gauge("slimfaas_store_term", "Raft's term.", |it, to| to.single(it.role().borrow().term))
+        .gauge("slimfaas_store_voters", "Raft voters.", |it, to| to.single(it.role().borrow().voters))
+        .gauge(
+            "slimfaas_store_votes",
+            "1 if this gateway is a Raft voter, and so holds a copy of the store.",
+            |it, to| {
+                to.single(it.role().borrow().votes);
+            },
+        )
+        .gauge("slimfaas_store_log_index", "Last index of the local log.", |it, to| {
+            to.single(it.role().borrow().last_log)
+        })
+        .gauge("slimfaas_store_applied_index", "Last entry applied.", |it, to| {
+            to.single(it.role().borrow().last_applied)
+        })
+        .gauge(
+            "slimfaas_store_lag_entries",
+            "Log entries that a peer does not have yet, as seen by the leader.",
+            |it, to| {
+                it.lags().iter().for_each(|(node, lag)| to.labelled(&[KeyValue::new("node", Arc::clone(node))], *lag));
+            },
+        )
+        .gauge(
+            "slimfaas_store_clock_offset_seconds",
+            "Offset of this gateway's wall clock from the log's time; far from 0, one of them is wrong.",
+            |it, to| to.single(it.clock_offset_secs()),
+        )
+        .counter("slimfaas_store_commands_total", "Commands applied.", |it, to| to.single(&it.counters().commands))
+        .counter("slimfaas_store_syncs_total", "Syncs of the disk.", |it, to| to.single(&it.counters().syncs))
+        .counter("slimfaas_store_sync_seconds_total", "Time spent in syncs.", |it, to| {
+            to.single(Duration::from_nanos(it.counters().sync_nanos.load(Ordering::Relaxed)));
+        })
+        .gauge("slimfaas_store_problem", "1 while this gateway's store has the problem.", |it, to| {
+            let status = it.status();
+            ProblemKind::ALL
+                .into_iter()
+                .for_each(|kind| to.labelled(&[KeyValue::new("kind", kind.as_str())], status.has(kind)));
+        })
+        .gauge("slimfaas_store_version", "Cluster version of the store.", move |it, to| {
+            to.single(open(it).map(|status| status.version));
+        })
+        .gauge("slimfaas_store_free_bytes", "Free space of the store's volume.", |it, to| {
+            to.single(it.status().free_bytes)
+        })
+        .gauge("slimfaas_store_queued_bytes", "Size of queued requests and dead letters.", move |it, to| {
+            to.single(open(it).map(|status| status.request_bytes));
+        })
+        .gauge("slimfaas_store_quota_bytes", "Limit of queued requests and dead letters.", move |it, to| {
+            to.single(open(it).map(|_| it.quota().total_bytes));
+        });
+}
+
+fn register_queues(instruments: &Instruments, store: &Store) {
+    instruments
+        .observe(store.clone())
+        .amount(
+            "slimfaas_function_queue_ready_items",
+            "Queued requests that wait for a slot of their function.",
+            each(|it| it.ready),
+        )
+        .amount(
+            "slimfaas_function_queue_in_flight_items",
+            "Queued requests that are being delivered, or wait for their callback.",
+            each(|it| it.running + it.accepted),
+        )
+        .amount(
+            "slimfaas_function_queue_retry_pending_items",
+            "Queued requests between two attempts.",
+            each(|it| it.waiting),
+        )
+        .amount("slimfaas_function_dead_letters", "Queued requests whose last attempt failed.", each(|it| it.dead))
+        .counter("slimfaas_async_enqueued_total", "Requests enqueued.", each(|it| it.totals.enqueued))
+        .counter(
+            "slimfaas_async_refused_total",
+            "Requests not enqueued because of a limit.",
+            each(|it| it.totals.refused),
+        )
+        .counter("slimfaas_async_succeeded_total", "Requests delivered.", each(|it| it.totals.succeeded))
+        .counter(
+            "slimfaas_async_failed_attempts_total",
+            "Attempts that failed, timed out or were lost.",
+            each(|it| it.totals.failed_attempts),
+        )
+        .counter(
+            "slimfaas_async_dead_letters_evicted_total",
+            "Dead letters deleted because of a limit on their number or size.",
+            each(|it| it.totals.dead_dropped),
+        )
+        .gauge(
+            "slimfaas_function_queue_oldest_ready_seconds",
+            "Age of the queued request that has waited longest for a slot of its function.",
+            |store, series| {
+                let now_ms = store.time_ms();
+                // A failure is reported by the store.
+                for (id, ms) in store.try_read(Store::all_oldest_ready_ms).unwrap_or_default() {
+                    series.labelled(&function_labels(&id), Duration::from_millis(now_ms.saturating_sub(ms)));
+                }
+            },
+        );
+}
+
+/// Reports a series for each queue that was used. Every function with replicas has one; most never store a request.
+fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
+    move |store: &Store, series: &Series<'_>| {
+        for queue in store.queues().iter().filter(|queue| queue.totals.enqueued > 0 || queue.totals.refused > 0) {
+            series.labelled(&function_labels(&queue.id), read(queue));
+        }
+    }
+}
+
+fn register_bodies(instruments: &Instruments, bodies: &Bodies) {
+    instruments
+        .observe(bodies.clone())
+        .gauge("slimfaas_bodies", "Body files of queued requests on this gateway.", |it, to| {
+            to.single(it.state().files)
+        })
+        .gauge("slimfaas_bodies_bytes", "Total size of the body files.", |it, to| to.single(it.state().bytes))
+        .gauge("slimfaas_bodies_missing", "Body files that this gateway lacks and fetches from peers.", |it, to| {
+            to.single(it.state().missing);
+        })
+        .counter(
+            "slimfaas_bodies_uploaded_total",
+            "Bodies that clients sent to this gateway and that were stored.",
+            |it, to| {
+                to.single(it.state().stored);
+            },
+        )
+        .counter(
+            "slimfaas_bodies_refused_total",
+            "Bodies that clients sent to this gateway and that were not stored, by reason.",
+            |it, to| {
+                it.state().refused.into_iter().for_each(|(why, n)| to.labelled(&[KeyValue::new("reason", why)], n))
+            },
+        )
+        .counter("slimfaas_bodies_repaired_total", "Body files that this gateway fetched from peers.", |it, to| {
+            to.single(it.state().repaired);
+        })
+        .counter(
+            "slimfaas_bodies_damaged_total",
+            "Corrupt body files, found locally or received from peers.",
+            |it, to| {
+                to.single(it.state().corrupt);
+            },
+        )
+        .counter(
+            "slimfaas_bodies_swept_total",
+            "Bodies that belonged to no queued request any more and were removed.",
+            |it, to| {
+                to.single(it.state().swept);
+            },
+        );
+}

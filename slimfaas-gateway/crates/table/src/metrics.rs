@@ -1,0 +1,152 @@
+//! Metrics of functions. Those that SlimFaas (.NET) has keep their names.
+//!
+//! Only functions that were used since the gateway started have series, so that the size of a scrape follows their
+//! number and not that of all functions.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use slimfaas_model::trigger::TriggerStatus;
+use slimfaas_runtime::metrics::{Instruments, KeyValue, Measurement, Reader, Series, function_labels};
+
+use crate::Table;
+use crate::view::Function;
+
+/// Declares the metrics of calls, replicas and scaling triggers.
+pub fn register(instruments: &Instruments, table: &Arc<Table>) {
+    instruments.observe(Arc::clone(table)).gauge(
+        "slimfaas_functions",
+        "Functions in the cluster. Other metrics have series only for those that were used since the start.",
+        |table, series| series.single(table.view().iter().count()),
+    );
+    let instruments = instruments.per_workload();
+    instruments
+        .observe(Arc::clone(table))
+        .counter("slimfaas_function_requests_total", "Ended calls of the function.", requests)
+        .counter(
+            "faas.coldstarts",
+            "Calls that found no ready replica.",
+            each(|function| Some(function.live.cold_starts.load(Ordering::Relaxed)).filter(|count| *count > 0)),
+        )
+        .amount(
+            "slimfaas_function_requests_in_flight",
+            "Calls that a replica works on.",
+            used(|function| function.live.local_in_flight()),
+        )
+        .amount(
+            "slimfaas_function_requests_waiting",
+            "Calls that wait for a replica or for a free slot.",
+            used(|function| function.live.local_waiting()),
+        )
+        .amount(
+            "slimfaas_function_problems",
+            "Annotations of the function that could not be used as they are.",
+            each(|function| Some(function.problems.len()).filter(|count| *count > 0 || function.live.was_used())),
+        );
+    register_scaling(&instruments, table);
+}
+
+fn register_scaling(instruments: &Instruments, table: &Arc<Table>) {
+    let triggers =
+        |function: &Function| Some(Arc::clone(&function.live.triggers.lock())).filter(|all| !all.triggers.is_empty());
+    instruments
+        .observe(Arc::clone(table))
+        .amount(
+            "slimfaas_autoscaler_desired_replicas",
+            "Replicas that the workload asks for.",
+            used(|it| it.replicas_requested),
+        )
+        .amount("slimfaas_autoscaler_current_replicas", "Replicas that exist.", used(|it| it.pods.len()))
+        .amount("slimfaas_autoscaler_ready_replicas", "Replicas that take requests.", used(Function::replicas_ready))
+        .amount(
+            "slimfaas_function_wanted_replicas",
+            "Replicas that the function needs for its calls, if it scales by demand.",
+            each(|function| function.spec.scales_by_demand().map(|_| function.live.wanted.load(Ordering::Relaxed))),
+        )
+        .amount(
+            "slimfaas_function_replica_conflict",
+            "1 while another client keeps reverting the function's replica count.",
+            each(|function| function.live.has_replica_conflict.load(Ordering::Relaxed).then_some(true)),
+        )
+        .counter(
+            "slimfaas_scale_decisions_total",
+            "Changes of a function's replicas that were asked for, by reason.",
+            scale_decisions,
+        )
+        .amount("slimfaas_scaler_trigger_valid", "1: the trigger has a value.", each_trigger(|it| it.value.is_some()))
+        .gauge("slimfaas_scaler_trigger_value", "The result of the trigger's query.", each_trigger(|it| it.value))
+        .amount(
+            "slimfaas_scaler_trigger_desired_replicas",
+            "Replicas that the function's triggers ask for, within the limits of their policies.",
+            each(|function| function.live.triggers.lock().replicas),
+        )
+        .amount(
+            "slimfaas_scaler_trigger_sample_bytes",
+            "Memory of the stored samples.",
+            each(move |function| triggers(function).map(|result| result.sample_bytes)),
+        )
+        .amount(
+            "slimfaas_scaler_trigger_over_budget",
+            "1: the function's triggers exceed their budget of memory or work.",
+            each(move |function| triggers(function).map(|result| result.is_over_budget)),
+        );
+}
+
+/// Declares the gauges of in-kernel enforcement; call it if the cluster can have node agents.
+pub fn register_identity(instruments: &Instruments, table: &Arc<Table>) {
+    instruments.observe(Arc::clone(table)).gauge(
+        "slimfaas_caller_kernel",
+        "1 if the kernel identifies callers; 0 if this node has no agent and they are identified by address.",
+        |table, series| series.single(table.agents.kernel_identifies_callers() == Some(true)),
+    );
+    instruments.per_workload().observe(Arc::clone(table)).amount(
+        "slimfaas_function_unprotected",
+        "1 while node agents are installed, but the guard of a function's pod is missing or unconfirmed.",
+        each(|function| function.live.protection.lock().is_unprotected().then_some(true)),
+    );
+}
+
+/// Reports a series for each function that has a value.
+fn each<V: Measurement>(read: impl Fn(&Function) -> Option<V> + Send + Sync + 'static) -> impl Reader<Arc<Table>> {
+    move |table: &Arc<Table>, series: &Series<'_>| {
+        for function in table.view().iter() {
+            if let Some(value) = read(function) {
+                series.labelled(&function_labels(&function.id), value);
+            }
+        }
+    }
+}
+
+fn used<V: Measurement + 'static>(read: fn(&Function) -> V) -> impl Reader<Arc<Table>> {
+    each(move |function| function.live.was_used().then(|| read(function)))
+}
+
+fn each_trigger<V: Measurement + 'static>(read: fn(&TriggerStatus) -> V) -> impl Reader<Arc<Table>> {
+    move |table: &Arc<Table>, series: &Series<'_>| {
+        for function in table.view().iter() {
+            for trigger in &function.live.triggers.lock().triggers {
+                let [name, namespace] = function_labels(&function.id);
+                series.labelled(&[name, KeyValue::new("metric", trigger.name.to_string()), namespace], read(trigger));
+            }
+        }
+    }
+}
+
+fn requests(table: &Arc<Table>, series: &Series<'_>) {
+    for function in table.view().iter().filter(|function| function.live.was_used()) {
+        for (code, count) in function.live.statuses.occurred() {
+            let [name, namespace] = function_labels(&function.id);
+            series.labelled(&[KeyValue::new("code", code), name, namespace], count);
+        }
+    }
+}
+
+fn scale_decisions(table: &Arc<Table>, series: &Series<'_>) {
+    for function in table.view().iter() {
+        for (&(direction, reason), &count) in &*function.live.scale_decisions.lock() {
+            let [name, namespace] = function_labels(&function.id);
+            let labels = [KeyValue::new("direction", direction), name, namespace, KeyValue::new("reason", reason)];
+            series.labelled(&labels, count);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Metrics of the asynchronous calls that this gateway stores and delivers.
+
+use slimfaas_runtime::metrics::{Counter, Histogram, Instruments, KeyValue};
+
+/// The instruments of queued requests; durations are in seconds.
+pub struct AsyncStats {
+    pub(super) stored: Histogram<f64>,
+    pub(super) waited: Histogram<f64>,
+    pub(super) attempted: Histogram<f64>,
+    attempts: Counter<u64>,
+}
+
+impl AsyncStats {
+    /// Declares the metrics.
+    pub fn new(instruments: &Instruments) -> Self {
+        Self {
+            stored: instruments.histogram(
+                "slimfaas_async_store_duration_seconds",
+                "Time from the end of a request's body until it was on the disks of a majority.",
+            ),
+            waited: instruments.histogram(
+                "slimfaas_async_wait_duration_seconds",
+                "Time from enqueuing a request to the start of its first attempt, if this gateway makes it.",
+            ),
+            attempted: instruments
+                .histogram("slimfaas_async_attempt_duration_seconds", "Duration of this gateway's delivery attempts."),
+            attempts: instruments.labelled_counter(
+                "slimfaas_async_attempts_total",
+                "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and use up no attempt.",
+                [],
+            ),
+        }
+    }
+
+    /// Counts an attempt by the class of its status, or as `timeout`, `failed` or `unsent`.
+    pub(super) fn count_attempt(&self, outcome: &'static str) {
+        self.attempts.add(1, &[KeyValue::new("outcome", outcome)]);
+    }
+}
+
+impl Default for AsyncStats {
+    fn default() -> Self {
+        Self::new(&Instruments::default())
+    }
+}

@@ -8,7 +8,6 @@ pub mod annotations;
 pub mod log_records;
 mod oracle;
 pub mod paths;
-pub mod peer_frames;
 pub mod requests;
 pub mod responses;
 pub mod triggers;
@@ -56,5 +55,5 @@ mod tests {
         )*};
     }
 
-    replay!(annotations, log_records, paths, peer_frames, requests, responses, triggers);
+    replay!(annotations, log_records, paths, requests, responses, triggers);
 }

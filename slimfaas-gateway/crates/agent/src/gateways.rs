@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use parking_lot::Mutex;
 use slimfaas_model::address::Address;
 use slimfaas_model::agent::{Denial, GuardReport, NodeReport, REPORT_PATH, ReportReply};

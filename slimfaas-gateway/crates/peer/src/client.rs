@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_model::backoff::Backoff;
+use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::mpsc;
 
-use crate::limits::{CONNECTIONS_MAX, bulk_bytes};
-use crate::link::{Enqueued, PeerLink};
-use crate::service::{CallError, CallKind, Lost, NotDone};
+use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, CONNECTIONS_MAX, IDLE_MAX, bulk_bytes};
+use crate::link::{LinkState, PeerLink};
+use crate::service::{CallError, CallKind, NotDone};
 use crate::stats::PeerStats;
 
 /// Calls peers. Cheap to clone. Nothing is sent before [`crate::PeerNetwork::run`].
@@ -20,7 +21,8 @@ use crate::stats::PeerStats;
 pub struct PeerClient(Arc<ClientState>);
 
 struct ClientState {
-    links: Mutex<BTreeMap<SocketAddr, Arc<PeerLink>>>,
+    /// The links by peer, and by whether they are for bulk transfers.
+    links: Mutex<BTreeMap<(SocketAddr, bool), Arc<PeerLink>>>,
     /// Passes new links to the task that runs them. Holds at most [`CONNECTIONS_MAX`], and is closed at shutdown.
     new_links: mpsc::UnboundedSender<Arc<PeerLink>>,
     closing: AtomicBool,
@@ -66,61 +68,52 @@ impl PeerClient {
         if payload.len() > kind.limits().request {
             return Err(CallError::NotDone(NotDone::TooLarge));
         }
+        let is_bulk = bulk_bytes(kind, payload.len()) > 0;
         loop {
-            let link = self.link(address).map_err(CallError::NotDone)?;
-            let permits = tokio::time::timeout_at(deadline, link.reserve(bulk_bytes(kind, payload.len()))).await;
-            let permits = permits.map_err(|_elapsed| CallError::NotDone(NotDone::Deadline))?;
-            match link.enqueue(kind, payload.clone(), deadline, permits).map_err(CallError::NotDone)? {
-                // The link ended after being idle; the next one is new.
-                Enqueued::LinkEnded => continue,
-                Enqueued::Waiting(mut call) => {
-                    return match tokio::time::timeout_at(deadline, &mut call.reply).await {
-                        Ok(Ok(result)) => result,
-                        Ok(Err(_gone)) => Err(CallError::Unknown(Lost::Disconnected)),
-                        Err(_elapsed) => call.time_out(),
-                    };
-                }
+            let link = self.link(address, is_bulk).map_err(CallError::NotDone)?;
+            if let Some(result) = link.call(kind, &payload, deadline).await {
+                return result;
             }
         }
     }
 
-    fn link(&self, address: SocketAddr) -> Result<Arc<PeerLink>, NotDone> {
+    /// Returns the current link, or starts one.
+    fn link(&self, address: SocketAddr, is_bulk: bool) -> Result<Arc<PeerLink>, NotDone> {
+        let mut links = self.0.links.lock();
         if self.0.closing.load(Ordering::Relaxed) {
             return Err(NotDone::Closing);
         }
-        let mut links = self.0.links.lock();
-        if let Some(link) = links.get(&address) {
-            return Ok(Arc::clone(link));
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        if let Some(link) = links.get(&(address, is_bulk)) {
+            match &*link.state.borrow() {
+                LinkState::Retired => {}
+                LinkState::Failed { until, backoff: longer, .. } if *until <= clock::now() => backoff = longer.clone(),
+                _ => return Ok(Arc::clone(link)),
+            }
         }
+        links.remove(&(address, is_bulk));
+        links.retain(|_, link| match &*link.state.borrow() {
+            LinkState::Connecting | LinkState::Open(_) => true,
+            LinkState::Failed { until, .. } => clock::now() < *until + IDLE_MAX,
+            LinkState::Retired => false,
+        });
         if links.len() >= CONNECTIONS_MAX {
             return Err(NotDone::TooManyPeers);
         }
-        let link = Arc::new(PeerLink::new(address));
+        let link = Arc::new(PeerLink::new(address, backoff));
         self.0.new_links.send(Arc::clone(&link)).map_err(|_ended| NotDone::Closing)?;
-        links.insert(address, Arc::clone(&link));
+        links.insert((address, is_bulk), Arc::clone(&link));
         Ok(link)
     }
 
-    /// Ends a link without calls; false if it has some.
-    pub(crate) fn end_if_idle(&self, link: &Arc<PeerLink>) -> bool {
-        // Under the lock that `link` takes, so that every link in the map runs.
-        let mut links = self.0.links.lock();
-        let ended = link.end_if_idle();
-        if ended {
-            links.remove(&link.address);
-        }
-        ended
-    }
-
+    /// Closes the connections to a peer once their calls have ended.
     pub(crate) fn leave(&self, address: SocketAddr) {
-        if let Some(link) = self.0.links.lock().get(&address) {
-            link.leave();
-        }
+        self.0.links.lock().range((address, false)..=(address, true)).for_each(|(_, link)| link.retire());
     }
 
     /// Starts no more calls, and closes every connection once its calls have ended.
     pub(crate) fn close(&self) {
         self.0.closing.store(true, Ordering::Relaxed);
-        self.0.links.lock().values().for_each(|link| link.leave());
+        self.0.links.lock().values().for_each(|link| link.retire());
     }
 }

@@ -1,31 +1,29 @@
-//! The task of a link: connects when there is something to send and closes idle connections.
+//! The task of a link: connects, runs the connection, and retires it when it is idle or its key is outdated.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use h2::client::Builder;
 use slimfaas_model::address::Address;
-use slimfaas_model::backoff::Backoff;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::net;
+use slimfaas_runtime::{clock, net};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::client::PeerClient;
 use crate::handshake::{self, HandshakeError, Negotiated, Versions};
 use crate::key::{Keys, PeerKey};
-use crate::limits::{
-    BACKOFF_MAX, BACKOFF_MIN, CURRENT_KEY_AFTER, HANDSHAKE_TIMEOUT, IDLE_MAX, PING_PERIOD, RETIRE_TIMEOUT, SILENCE_MAX,
-};
-use crate::link::{PeerLink, Retirement};
-use crate::pipe::{self, ConnectionError, RecordReader, RecordWriter};
+use crate::limits::{BACKOFF_MIN, CALLS_MAX, CURRENT_KEY_AFTER, HANDSHAKE_TIMEOUT, IDLE_MAX};
+use crate::link::{LinkState, PeerLink};
 use crate::service::NotDone;
 use crate::stats::{ConnectionGuard, PeerStats};
+use crate::stream::EncryptedStream;
+use crate::wire::{self, ConnectionError};
 
 /// State shared by all links of a gateway.
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    pub(crate) client: PeerClient,
     pub(crate) name: Arc<str>,
     pub(crate) versions: Versions,
     pub(crate) keys: watch::Receiver<Arc<Keys>>,
@@ -33,57 +31,37 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Runs until the link has been idle for a while or its peer has left.
+    /// Connects, and runs the connection until it ends.
     pub(crate) async fn run(mut self, link: Arc<PeerLink>) {
-        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        while self.wait_for_work(&link).await {
-            match self.connect(&link).await {
-                Ok((stream, negotiated)) => {
-                    link.connected();
-                    backoff.reset();
-                    tracing::debug!(peer = %link.address, "connected to peer");
-                    let ended = self.transfer(&link, stream, negotiated).await;
-                    link.disconnected();
-                    match ended {
-                        Ok(()) => tracing::debug!(peer = %link.address, "closed connection to peer"),
-                        Err(reason) => tracing::info!(peer = %link.address, %reason, "lost connection to peer"),
-                    }
+        let peer = link.address;
+        match self.connect(&link).await {
+            Ok((stream, negotiated)) => {
+                tracing::debug!(%peer, "connected to peer");
+                match self.transfer(&link, stream, negotiated).await {
+                    Ok(()) => tracing::debug!(%peer, "closed connection to peer"),
+                    Err(reason) => tracing::info!(%peer, %reason, "lost connection to peer"),
                 }
-                Err(reason) => {
-                    let delay = backoff.next_delay();
-                    if !matches!(reason, HandshakeError::Io(_)) {
-                        self.stats.handshakes_failed_outgoing.fetch_add(1, Ordering::Relaxed);
-                    }
-                    // The first failure only; a missing key is logged by its source.
-                    if delay == BACKOFF_MIN && !matches!(reason, HandshakeError::NoKey) {
-                        tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
-                    }
-                    let is_refused =
-                        matches!(&reason, HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused);
-                    let why =
-                        if is_refused { NotDone::NotRunning } else { NotDone::Unreachable(reason.to_string().into()) };
-                    link.unreachable(clock::now() + delay, &why);
-                }
+                link.retire();
             }
+            Err(reason) => self.fail(&link, &reason),
         }
     }
 
-    /// Waits until there is something to send; returns false if the link has ended instead.
-    async fn wait_for_work(&self, link: &Arc<PeerLink>) -> bool {
-        loop {
-            if link.has_work() {
-                return true;
-            }
-            if link.is_unwanted() && self.client.end_if_idle(link) {
-                return false;
-            }
-            tokio::select! {
-                biased; // work keeps the link
-                () = link.sendable.notified() => {}
-                () = link.attention.notified() => {}
-                () = tokio::time::sleep(IDLE_MAX) => {}
-            }
+    fn fail(&self, link: &PeerLink, reason: &HandshakeError) {
+        let mut backoff = link.backoff.clone();
+        let delay = backoff.next_delay();
+        if !matches!(reason, HandshakeError::Io(_)) {
+            self.stats.handshakes_failed_outgoing.fetch_add(1, Ordering::Relaxed);
         }
+        // The first failure only; a missing key is logged by its source.
+        if delay == BACKOFF_MIN && !matches!(reason, HandshakeError::NoKey) {
+            tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
+        }
+        let why = match reason {
+            HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => NotDone::NotRunning,
+            _ => NotDone::Unreachable(reason.to_string().into()),
+        };
+        link.state.send_replace(LinkState::Failed { why, until: clock::now() + delay, backoff });
     }
 
     /// Tries the keys in order, since the peer may not have the current one yet.
@@ -112,79 +90,50 @@ impl Dialer {
 
     async fn transfer(
         &mut self,
-        link: &Arc<PeerLink>,
+        link: &PeerLink,
         stream: net::TcpStream,
         negotiated: Negotiated,
     ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
         let _open = ConnectionGuard::count(&stats.outgoing);
-        let (mut reader, mut writer) = pipe::split(stream, negotiated.session, &stats);
-        // The peer accepts this side only after the first record.
-        link.ping();
-        tokio::select! {
-            // A reply that has arrived counts, whatever happens to the connection.
-            biased;
-            error = read(link, &mut reader) => Err(error),
-            error = write(link, &mut writer) => Err(error),
-            () = self.supervise(link, &negotiated.key) => Ok(()),
-        }
-    }
-
-    /// Resolves when the connection should close.
-    async fn supervise(&mut self, link: &Arc<PeerLink>, key: &PeerKey) {
-        // Reconnects at once when the keys change, and after a while when the peer did not have the current key yet.
-        let mut check_key_at = clock::now() + CURRENT_KEY_AFTER;
-        let mut retire_by: Option<Instant> = None;
-        loop {
-            let ping = clock::now() + PING_PERIOD;
-            let next = retire_by.map_or(ping, |retire_by| ping.min(retire_by));
+        let stream = EncryptedStream::new(stream, negotiated.session, &stats);
+        let mut builder = wire::configured!(Builder::new());
+        let (sender, mut connection) =
+            builder.enable_push(false).initial_max_send_streams(CALLS_MAX).handshake(stream).await?;
+        // The link may have been retired meanwhile.
+        link.state.send_modify(|state| {
+            if matches!(state, LinkState::Connecting) {
+                *state = LinkState::Open(sender);
+            }
+        });
+        let pings = connection.ping_pong().expect("taken once");
+        let retire = async {
             tokio::select! {
-                biased; // reasons to close first
-                changed = self.keys.changed() => match changed {
-                    Ok(()) => check_key_at = clock::now(),
-                    Err(_ended) => return,
-                },
-                () = link.attention.notified() => {}
-                () = tokio::time::sleep_until(next) => link.ping(),
+                biased; // either
+                () = self.outdated(&negotiated.key) => {}
+                () = idle(link) => {}
             }
-            let now = clock::now();
-            let is_outdated = now >= check_key_at && self.keys.borrow_and_update().current() != Some(key);
-            if is_outdated || link.is_unwanted() {
-                link.retire();
-            }
-            match link.retirement() {
-                Retirement::Ended => return,
-                Retirement::None => retire_by = None,
-                Retirement::Pending => {
-                    // One slow call must not delay new ones any longer.
-                    if now >= *retire_by.get_or_insert(now + RETIRE_TIMEOUT) {
-                        link.resume();
-                        (retire_by, check_key_at) = (None, now + CURRENT_KEY_AFTER);
-                    }
-                }
-            }
-        }
-    }
-}
-
-async fn read(link: &PeerLink, reader: &mut RecordReader) -> ConnectionError {
-    loop {
-        let taken = match timeout(SILENCE_MAX, reader.record()).await {
-            Ok(record) => record.and_then(|record| Ok(link.take(record)?)),
-            Err(_elapsed) => Err(ConnectionError::Silent),
+            link.retire();
+            std::future::pending().await
         };
-        if let Err(error) = taken {
-            return error;
+        // `FuturesUnordered` polls the timers only when they were woken themselves, not for each call.
+        let mut timers = FuturesUnordered::from_iter([wire::keep_alive(pings).left_future(), retire.right_future()]);
+        tokio::select! {
+            biased; // a reply that has arrived counts, whatever happens to the connection
+            ended = connection => Ok(ended?),
+            Some(error) = timers.next() => Err(error),
         }
+    }
+
+    /// Resolves at once when the current key changes, and after a while when the peer did not have it yet.
+    async fn outdated(&mut self, key: &PeerKey) {
+        let _is_changed = timeout(CURRENT_KEY_AFTER, self.keys.changed()).await.is_ok();
+        self.keys.wait_for(|keys| keys.current() != Some(key)).await.ok();
     }
 }
 
-async fn write(link: &PeerLink, writer: &mut RecordWriter) -> ConnectionError {
-    loop {
-        match writer.flush(|record| link.fill(record)).await {
-            Ok(true) => {}
-            Ok(false) => link.sendable.notified().await,
-            Err(error) => return error,
-        }
+async fn idle(link: &PeerLink) {
+    while link.is_used.swap(false, Ordering::Relaxed) {
+        sleep(IDLE_MAX).await;
     }
 }

@@ -6,7 +6,7 @@
 //! initiator → a record, which shows that the first message was not replayed
 //! ```
 //!
-//! A caller without the key gets no reply at all. The version covers the frames and the payloads of all call kinds;
+//! A caller without the key gets no reply at all. The version covers the requests and the payloads of all call kinds;
 //! it is negotiated inside the encrypted handshake, so a mismatch can be reported to holders of the key.
 
 use std::fmt;
@@ -32,7 +32,8 @@ pub(crate) struct Versions {
     pub(crate) oldest: u16,
 }
 
-pub(crate) const VERSIONS: Versions = Versions { newest: 1, oldest: 1 };
+/// Version 1 had a multiplexing protocol of its own instead of HTTP/2.
+pub(crate) const VERSIONS: Versions = Versions { newest: 2, oldest: 2 };
 
 impl Versions {
     /// The newest version that both speak.

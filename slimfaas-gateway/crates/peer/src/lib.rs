@@ -1,31 +1,29 @@
 //! Encrypted RPC between gateways.
 //!
-//! A gateway opens one connection to each peer that it calls and multiplexes its calls on it. Peers authenticate with a
-//! shared key (`noise`, `handshake`). Requests go to the service that is registered for their [`CallKind`].
-//! Unauthenticated connections get no reply, and `limits` bounds the memory of every connection.
+//! Calls are HTTP/2 requests (`wire`) on an encrypted `stream`. A gateway opens two connections to each peer that it
+//! calls: one for small calls, and one for bulk transfers. Peers authenticate with a shared key (`noise`, `handshake`).
+//! Requests go to the service that is registered for their [`CallKind`]. Unauthenticated connections get no reply, and
+//! `limits` bounds the memory of every connection.
 //!
 //! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link` and `dial`, and an
-//! incoming one through `server` and `serving`. Both sides split messages into frames (`frame`, `outbox`, `inbox`) and
-//! send them in encrypted records (`pipe`). [`activity`] is a service on top, with its wire format in `digest`.
+//! incoming one through `server` and `serving`. [`activity`] is a service on top, with its wire format in `digest`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
 mod client;
 mod dial;
 mod digest;
-mod frame;
 mod handshake;
-mod inbox;
 pub mod key;
 mod limits;
 mod link;
 mod noise;
-mod outbox;
-mod pipe;
 mod server;
 mod service;
 mod serving;
 pub mod stats;
+mod stream;
+mod wire;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -180,10 +178,10 @@ impl PeerConnector {
     /// Runs the outgoing connections as [`PeerNetwork::run`] does, without accepting any.
     async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
         let Self { name, versions, source, keys, stats, client, links } = self;
-        let dialer = Dialer { client, name, versions, keys: keys.subscribe(), stats };
+        let dialer = Dialer { name, versions, keys: keys.subscribe(), stats };
         tokio::select! {
             biased; // keys are reloaded until the last link has ended
-            () = run_links(dialer, links, membership, drain) => {}
+            () = run_links(dialer, &client, links, membership, drain) => {}
             () = source.follow(keys) => {}
         }
     }
@@ -192,6 +190,7 @@ impl PeerConnector {
 /// Runs every link that the client creates; after the drain's start, resolves when the last one has ended.
 async fn run_links(
     dialer: Dialer,
+    client: &PeerClient,
     mut links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
     mut membership: watch::Receiver<Arc<[Peer]>>,
     mut drain: drain::Watch,
@@ -206,7 +205,7 @@ async fn run_links(
             Some(ended) = running.join_next() => drop(workers::unless_panicked(ended)),
             Ok(()) = membership.changed() => {
                 let now: BTreeSet<SocketAddr> = membership.borrow_and_update().iter().map(|peer| peer.address).collect();
-                members.difference(&now).for_each(|left| dialer.client.leave(*left));
+                members.difference(&now).for_each(|left| client.leave(*left));
                 members = now;
             }
             Some(link) = links.recv() => {
@@ -214,22 +213,12 @@ async fn run_links(
             }
         }
     }
-    dialer.client.close();
-    links.close();
-    while let Some(link) = links.recv().await {
-        running.spawn(dialer.clone().run(link));
-    }
+    client.close();
     tokio::select! {
         biased; // prefer an orderly end
         () = async { while running.join_next().await.is_some() {} } => {}
         () = drain.forced() => {}
     }
-}
-
-/// Returns whether `bytes` is a sequence of well-formed frames. Exposes the decoder to `tests/fuzz`.
-#[doc(hidden)]
-pub fn is_valid_record(bytes: &[u8]) -> bool {
-    frame::Frames(bytes).all(|frame| frame.is_ok())
 }
 
 #[cfg(test)]

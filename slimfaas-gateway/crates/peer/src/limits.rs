@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::service::CallKind;
 
-/// Maximum number of connections in each direction: far more than there are gateways.
-pub(crate) const CONNECTIONS_MAX: usize = 64;
+/// Maximum number of connections in each direction: two for each peer, and far more peers than there are gateways.
+pub(crate) const CONNECTIONS_MAX: usize = 128;
 
 /// Unauthenticated connections. The oldest one is closed for a new one: a handshake takes milliseconds, so a flood
 /// cannot keep peers out by holding connections open.
@@ -14,8 +14,8 @@ pub(crate) const PENDING_MAX: usize = 32;
 /// Concurrent calls on a connection, each way: a few for Raft, two hundred for body streams, and as many again.
 pub(crate) const CALLS_MAX: usize = 1024;
 
-/// Calls whose request and reply are at most this large are limited by [`CALLS_MAX`] alone (32 MiB), and never wait for
-/// memory that transfers use.
+/// Calls whose request and reply are at most this large are limited by [`CALLS_MAX`] alone (32 MiB), and have a
+/// connection of their own, so that they never wait behind transfers.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// Bytes of larger requests and their possible replies in flight on a connection, each way: a dozen calls of 1 MiB
@@ -31,13 +31,10 @@ pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) const PING_PERIOD: Duration = Duration::from_secs(2);
 
-/// A connection without any record for this long is dead: two and a half lost pings.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A connection is dead if a ping gets no reply for this long.
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for writing a batch of records, which takes a millisecond between two machines.
-pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Connections without calls are closed after this time.
+/// Connections without calls are closed after once to twice this time.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Time for which a connection with a revoked key stays usable, so that the caller can reconnect.
@@ -46,17 +43,13 @@ pub(crate) const REVOKED_GRACE: Duration = Duration::from_secs(5);
 /// Delay before reconnecting with the current key if the peer only had an older one.
 pub(crate) const CURRENT_KEY_AFTER: Duration = Duration::from_secs(10);
 
-/// Maximum wait of new calls while a connection is being replaced; afterwards they use the old one.
-pub(crate) const RETIRE_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Lets the caller close first at shutdown: the outcome of calls that cross a close is unknown.
-pub(crate) const CLOSE_GRACE: Duration = Duration::from_millis(200);
-
-/// The kernel's send and receive buffers (the latter counts double), and the records per write: a small call waits
-/// behind no more than these. 200 KiB per millisecond of latency are 200 MiB/s.
+/// The kernel's send and receive buffers (the latter counts double): a ping or a Raft entry waits behind no more than
+/// these. 200 KiB per millisecond of latency are 200 MiB/s.
 pub(crate) const UNSENT_BYTES: u32 = 128 << 10;
 pub(crate) const UNREAD_BYTES: usize = 200 << 10;
-pub(crate) const RECORDS_PER_WRITE: usize = 2;
+
+/// The largest HTTP/2 frame. With its header and a few small frames it fills one record.
+pub(crate) const FRAME_BYTES_MAX: u32 = 63 << 10;
 
 /// The bytes that a call takes of [`BULK_BYTES_MAX`]: none if it is small. Both ends count the same.
 pub(crate) fn bulk_bytes(kind: CallKind, request: usize) -> usize {

@@ -1,329 +1,120 @@
-//! The calls to one peer: queued requests, pending replies, and the connection that they share.
+//! One outgoing connection, from its first attempt to its end, as its callers see it.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use h2::Reason;
+use h2::client::{ResponseFuture, SendRequest};
+use slimfaas_model::backoff::Backoff;
 use slimfaas_runtime::clock::{self, Instant};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::time::timeout_at;
 
-use crate::frame::{Frames, MessageHead, PeerFrame, ProtocolError};
-use crate::inbox::PeerInbox;
-use crate::limits::{BULK_BYTES_MAX, CALLS_MAX, IDLE_MAX};
-use crate::outbox::{PeerOutbox, Withdrawn};
-use crate::service::{CallError, CallKind, ERROR_BYTES_MAX, Lost, NotDone, ReplyStatus};
+use crate::limits::{BULK_BYTES_MAX, CALLS_MAX, bulk_bytes};
+use crate::service::{CallError, CallKind, ERROR_BYTES_MAX, Lost, NotDone};
+use crate::wire;
 
-type CallResult = Result<Bytes, CallError>;
-
-/// The outgoing calls to one peer. The link's task (`dial`) ends after an idle period.
 pub(crate) struct PeerLink {
     pub(crate) address: SocketAddr,
-    calls: Arc<Semaphore>,
-    bulk: Arc<Semaphore>,
-    state: Mutex<LinkState>,
-    pub(crate) sendable: Notify,
-    /// Signals that the link may have to close.
-    pub(crate) attention: Notify,
+    /// Delays after failed attempts, which continue those of the link that this one replaces.
+    pub(crate) backoff: Backoff,
+    pub(crate) state: watch::Sender<LinkState>,
+    /// A call has started since the last check for idleness.
+    pub(crate) is_used: AtomicBool,
+    calls: Semaphore,
+    bulk: Semaphore,
 }
 
-struct LinkState {
-    outbox: PeerOutbox,
-    inbox: PeerInbox,
-    calls: BTreeMap<u32, OutgoingCall>,
-    next_id: u32,
-    /// Earliest time of the next connection attempt after a failure, and the reason of that failure.
-    down: Option<(Instant, NotDone)>,
-    last_used: Instant,
-    /// The peer has left the membership.
-    leaving: bool,
-    /// No call starts on the current connection; queued ones wait for the next.
-    retiring: bool,
-    ended: bool,
-}
-
-struct OutgoingCall {
-    kind: CallKind,
-    /// The request was sent completely.
-    sent: bool,
-    done: oneshot::Sender<CallResult>,
-    _permits: CallPermits,
-}
-
-/// A call's share of the link's limits.
-pub(crate) struct CallPermits {
-    _bulk: Option<OwnedSemaphorePermit>,
-    _call: OwnedSemaphorePermit,
-}
-
-pub(crate) enum Retirement {
-    None,
-    /// The connection closes once its calls have ended.
-    Pending,
-    Ended,
-}
-
-pub(crate) enum Enqueued {
-    Waiting(PendingCall),
-    LinkEnded,
+pub(crate) enum LinkState {
+    Connecting,
+    Open(SendRequest<Bytes>),
+    /// The attempt failed. Calls fail with `why`, and from `until` on they make another one.
+    Failed {
+        why: NotDone,
+        until: Instant,
+        backoff: Backoff,
+    },
+    /// New calls need a new link. The connection closes when its calls have ended.
+    Retired,
 }
 
 impl PeerLink {
-    pub(crate) fn new(address: SocketAddr) -> Self {
-        let state = LinkState {
-            outbox: PeerOutbox::default(),
-            inbox: PeerInbox::default(),
-            calls: BTreeMap::new(),
-            next_id: 0,
-            down: None,
-            last_used: clock::now(),
-            leaving: false,
-            retiring: false,
-            ended: false,
-        };
+    pub(crate) fn new(address: SocketAddr, backoff: Backoff) -> Self {
         Self {
             address,
-            calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            bulk: Arc::new(Semaphore::new(BULK_BYTES_MAX)),
-            state: Mutex::new(state),
-            sendable: Notify::new(),
-            attention: Notify::new(),
+            backoff,
+            state: watch::Sender::new(LinkState::Connecting),
+            is_used: AtomicBool::new(true),
+            calls: Semaphore::new(CALLS_MAX),
+            bulk: Semaphore::new(BULK_BYTES_MAX),
         }
     }
 
-    /// Waits until the limits allow one more call with `bulk` bytes.
-    pub(crate) async fn reserve(&self, bulk: usize) -> CallPermits {
-        const OPEN: &str = "the semaphore is never closed";
-        let bulk = match u32::try_from(bulk).expect("a call fits an empty connection") {
-            0 => None,
-            bytes => Some(Arc::clone(&self.bulk).acquire_many_owned(bytes).await.expect(OPEN)),
-        };
-        // After the bulk permits, so that waiting transfers do not use up the calls.
-        CallPermits { _bulk: bulk, _call: Arc::clone(&self.calls).acquire_owned().await.expect(OPEN) }
-    }
-
-    pub(crate) fn enqueue(
-        self: &Arc<Self>,
-        kind: CallKind,
-        payload: Bytes,
-        deadline: Instant,
-        permits: CallPermits,
-    ) -> Result<Enqueued, NotDone> {
-        let now = clock::now();
-        let mut state = self.state.lock();
-        if state.ended {
-            return Ok(Enqueued::LinkEnded);
-        }
-        if let Some((until, why)) = &state.down
-            && now < *until
-        {
-            return Err(why.clone());
-        }
-        let (done, reply) = oneshot::channel();
-        let id = state.free_id();
-        let millis = deadline.saturating_duration_since(now).as_millis();
-        state.outbox.push(id, kind as u8, u32::try_from(millis).unwrap_or(u32::MAX), payload);
-        state.calls.insert(id, OutgoingCall { kind, sent: false, done, _permits: permits });
-        state.last_used = now;
-        drop(state);
-        self.sendable.notify_one();
-        Ok(Enqueued::Waiting(PendingCall { link: Arc::clone(self), id, reply }))
-    }
-
-    pub(crate) fn fill(&self, record: &mut Vec<u8>) {
-        let mut state = self.state.lock();
-        let LinkState { outbox, calls, retiring, .. } = &mut *state;
-        let ended = |id| {
-            if let Some(call) = calls.get_mut(&id) {
-                call.sent = true;
-            }
-        };
-        match *retiring {
-            true => outbox.fill_begun(record, ended),
-            false => outbox.fill(record, ended),
-        }
-    }
-
-    pub(crate) fn take(&self, record: &[u8]) -> Result<(), ProtocolError> {
-        let mut state = self.state.lock();
-        for frame in Frames(record) {
-            match frame? {
-                PeerFrame::Begin { id, head, data } => state.begin_reply(id, head, data)?,
-                PeerFrame::More { id, data } => {
-                    if let Some(whole) = state.inbox.more(id, data)? {
-                        state.settle(id, whole.head, whole.payload)?;
-                    }
-                }
-                PeerFrame::Pong => {}
-                PeerFrame::Leave => state.retiring = true,
-                PeerFrame::Cancel { .. } | PeerFrame::Ping => return Err(ProtocolError::WrongDirection),
-            }
-        }
-        if state.retiring {
-            // That may have been the last reply.
-            self.attention.notify_one();
-        }
-        Ok(())
-    }
-
-    pub(crate) fn ping(&self) {
-        self.state.lock().outbox.push_control(PeerFrame::Ping);
-        self.sendable.notify_one();
-    }
-
-    pub(crate) fn has_work(&self) -> bool {
-        !self.state.lock().outbox.is_empty()
-    }
-
-    /// Starts no more calls on the current connection.
     pub(crate) fn retire(&self) {
-        self.state.lock().retiring = true;
+        self.state.send_replace(LinkState::Retired);
     }
 
-    pub(crate) fn retirement(&self) -> Retirement {
-        let state = self.state.lock();
-        if !state.retiring {
-            return Retirement::None;
-        }
-        match state.outbox.has_partial_message() || state.calls.values().any(|call| call.sent) {
-            true => Retirement::Pending,
-            false => Retirement::Ended,
-        }
-    }
-
-    /// Starts calls on the current connection again.
-    pub(crate) fn resume(&self) {
-        self.state.lock().retiring = false;
-        self.sendable.notify_one();
-    }
-
-    /// The peer has left, or the link is idle.
-    pub(crate) fn is_unwanted(&self) -> bool {
-        let state = self.state.lock();
-        state.leaving || clock::now() >= state.last_used + IDLE_MAX
-    }
-
-    pub(crate) fn leave(&self) {
-        self.state.lock().leaving = true;
-        self.attention.notify_one();
-    }
-
-    pub(crate) fn end_if_idle(&self) -> bool {
-        let mut state = self.state.lock();
-        state.ended = state.calls.is_empty();
-        state.ended
-    }
-
-    pub(crate) fn connected(&self) {
-        self.state.lock().down = None;
-    }
-
-    /// Fails all queued calls, and new ones before `until`.
-    pub(crate) fn unreachable(&self, until: Instant, why: &NotDone) {
-        let mut state = self.state.lock();
-        state.down = Some((until, why.clone()));
-        state.outbox = PeerOutbox::default();
-        for (_, call) in std::mem::take(&mut state.calls) {
-            call.done.send(Err(CallError::NotDone(why.clone()))).ok();
-        }
-    }
-
-    /// The connection was lost. Unsent calls wait for the next one, the others fail.
-    pub(crate) fn disconnected(&self) {
-        let mut state = self.state.lock();
-        state.retiring = false;
-        let LinkState { outbox, inbox, calls, .. } = &mut *state;
-        *inbox = PeerInbox::default();
-        outbox.restart();
-        let (kept, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            std::mem::take(calls).into_iter().partition(|(id, _)| outbox.is_unsent(*id));
-        *calls = kept;
-        for (_, call) in lost {
-            let error = match call.sent {
-                true => CallError::Unknown(Lost::Disconnected),
-                // Services only see complete requests.
-                false => CallError::NotDone(NotDone::Disconnected),
-            };
-            call.done.send(Err(error)).ok();
-        }
-    }
-
-    /// Cancels a call. `None`: it has already ended.
-    fn abandon(&self, id: u32) -> Option<CallError> {
-        let mut state = self.state.lock();
-        let call = state.calls.remove(&id)?;
-        state.inbox.withdraw(id);
-        let withdrawn = state.outbox.withdraw(id);
-        if withdrawn != Withdrawn::Unsent {
-            state.outbox.push_control(PeerFrame::Cancel { id });
-        }
-        drop(state);
-        self.sendable.notify_one();
-        Some(match call.sent {
-            true => CallError::Unknown(Lost::Deadline),
-            false => CallError::NotDone(NotDone::Deadline),
-        })
-    }
-}
-
-impl LinkState {
-    fn free_id(&mut self) -> u32 {
-        loop {
-            self.next_id = self.next_id.wrapping_add(1);
-            if !self.calls.contains_key(&self.next_id) {
-                return self.next_id;
+    /// Makes a call. Returns `None` if the link is retired and no service has seen the request.
+    pub(crate) async fn call(
+        &self,
+        kind: CallKind,
+        payload: &Bytes,
+        deadline: Instant,
+    ) -> Option<Result<Bytes, CallError>> {
+        let (response, _permits) = match timeout_at(deadline, self.send(kind, payload, deadline)).await {
+            Ok(Ok(sent)) => sent?,
+            Ok(Err(why)) => return Some(Err(CallError::NotDone(why))),
+            Err(_elapsed) => return Some(Err(CallError::NotDone(NotDone::Deadline))),
+        };
+        let reply = async {
+            let (head, mut body) = response.await?.into_parts();
+            let body = wire::read_body(&mut body, kind.limits().reply.max(ERROR_BYTES_MAX)).await?;
+            Ok::<_, h2::Error>(wire::into_result(head.status, body))
+        };
+        let lost = match timeout_at(deadline, reply).await {
+            Ok(Ok(result)) => return Some(result),
+            // The peer has not processed streams after the last one of its GOAWAY (RFC 9113, section 8.7).
+            Ok(Err(error)) if error.is_remote() && error.is_go_away() && error.reason() == Some(Reason::NO_ERROR) => {
+                self.retire();
+                return None;
             }
-        }
+            Ok(Err(error)) => match error.reason().filter(|_| error.is_remote()) {
+                Some(Reason::REFUSED_STREAM) => return Some(Err(CallError::NotDone(NotDone::Busy))),
+                // The peer has noticed the deadline first.
+                Some(Reason::CANCEL) => Lost::Deadline,
+                _ => Lost::Disconnected,
+            },
+            Err(_elapsed) => Lost::Deadline,
+        };
+        Some(Err(CallError::Unknown(lost)))
     }
 
-    fn begin_reply(&mut self, id: u32, head: MessageHead, data: &[u8]) -> Result<(), ProtocolError> {
-        // The call may have been cancelled.
-        let Some(call) = self.calls.get(&id) else { return Ok(()) };
-        let outcome = ReplyStatus::of(head.code).ok_or(ProtocolError::UnknownStatus(head.code))?;
-        let limit = if outcome == ReplyStatus::Done { call.kind.limits().reply } else { ERROR_BYTES_MAX };
-        if head.total as usize > limit {
-            return Err(ProtocolError::ReplyTooLarge);
-        }
-        match self.inbox.begin(id, head, data)? {
-            Some(whole) => self.settle(id, whole.head, whole.payload),
-            None => Ok(()),
-        }
-    }
-
-    fn settle(&mut self, id: u32, head: MessageHead, payload: Bytes) -> Result<(), ProtocolError> {
-        let outcome = ReplyStatus::of(head.code).ok_or(ProtocolError::UnknownStatus(head.code))?;
-        self.last_used = clock::now();
-        if let Some(call) = self.calls.remove(&id) {
-            if !call.sent {
-                // Refused before the request was sent completely.
-                self.outbox.withdraw(id);
-            }
-            call.done.send(outcome.into_result(payload)).ok();
-        }
-        Ok(())
-    }
-}
-
-/// A call that waits for its reply. Dropping it cancels the call.
-pub(crate) struct PendingCall {
-    link: Arc<PeerLink>,
-    id: u32,
-    pub(crate) reply: oneshot::Receiver<CallResult>,
-}
-
-impl PendingCall {
-    /// Cancels the call at its deadline, unless the reply has just arrived.
-    pub(crate) fn time_out(mut self) -> CallResult {
-        match self.link.abandon(self.id) {
-            Some(error) => Err(error),
-            None => self.reply.try_recv().unwrap_or(Err(CallError::Unknown(Lost::Disconnected))),
-        }
-    }
-}
-
-impl Drop for PendingCall {
-    fn drop(&mut self) {
-        self.link.abandon(self.id);
+    /// Waits for the limits and the connection, and queues the request.
+    async fn send(
+        &self,
+        kind: CallKind,
+        payload: &Bytes,
+        deadline: Instant,
+    ) -> Result<Option<(ResponseFuture, [SemaphorePermit<'_>; 2])>, NotDone> {
+        const OPEN: &str = "the link is never closed";
+        let bulk = u32::try_from(bulk_bytes(kind, payload.len())).expect("a call fits an empty connection");
+        let permits = [self.bulk.acquire_many(bulk).await.expect(OPEN), self.calls.acquire().await.expect(OPEN)];
+        let mut state = self.state.subscribe();
+        let mut sender = match &*state.wait_for(|state| !matches!(state, LinkState::Connecting)).await.expect(OPEN) {
+            LinkState::Open(sender) => sender.clone(),
+            LinkState::Failed { why, .. } => return Err(why.clone()),
+            LinkState::Connecting | LinkState::Retired => return Ok(None),
+        };
+        self.is_used.store(true, Ordering::Relaxed);
+        let request = wire::request(kind, payload.len(), deadline.saturating_duration_since(clock::now()));
+        // Fails after a GOAWAY, an error of the connection, or its last stream id.
+        let Ok((response, mut body)) = sender.send_request(request, false) else {
+            self.retire();
+            return Ok(None);
+        };
+        // The response reports a failure.
+        body.send_data(payload.clone(), true).ok();
+        Ok(Some((response, permits)))
     }
 }

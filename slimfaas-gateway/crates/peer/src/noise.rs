@@ -12,8 +12,6 @@ use snow::resolvers::{CryptoResolver, RingResolver};
 use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 
-use crate::frame;
-
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
 
 /// Versions of the protocol are negotiated inside the handshake, so this never changes.
@@ -23,7 +21,6 @@ const PROLOGUE: &[u8] = b"slimfaas peer port, handshake 1";
 pub(crate) const RECORD_BYTES_MAX: usize = 65_535;
 pub(crate) const TAG_BYTES: usize = 16;
 pub(crate) const PLAIN_BYTES_MAX: usize = RECORD_BYTES_MAX - TAG_BYTES;
-const _: () = assert!(PLAIN_BYTES_MAX == frame::RECORD_BYTES_MAX, "frames fill a record");
 
 /// Bytes that each handshake message adds to its payload: an ephemeral key and a tag.
 const HANDSHAKE_OVERHEAD: usize = 32 + TAG_BYTES;

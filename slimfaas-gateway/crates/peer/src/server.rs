@@ -1,25 +1,30 @@
 //! Accepts connections from peers and authenticates them.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use h2::server::Builder;
 use parking_lot::Mutex;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::handshake::{self, HandshakeError, Versions};
 use crate::key::{Keys, PeerKey};
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_TIMEOUT, PENDING_MAX, REVOKED_GRACE};
-use crate::pipe::{self, RecordReader, RecordWriter};
 use crate::serving::{IncomingCalls, Services};
 use crate::stats::{ConnectionGuard, PeerStats};
+use crate::stream::EncryptedStream;
+use crate::wire::{self, ConnectionError};
 
 /// Delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -37,12 +42,9 @@ pub(crate) struct PeerServer {
 }
 
 struct AuthenticatedPeer {
-    reader: RecordReader,
-    writer: RecordWriter,
+    stream: EncryptedStream,
     key: PeerKey,
     caller: Arc<str>,
-    /// The record that authenticated the peer.
-    first: Vec<u8>,
 }
 
 impl PeerServer {
@@ -65,7 +67,7 @@ impl PeerServer {
                 }
                 accepted = listener.accept() => {
                     let Ok((stream, address)) = accepted else {
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     };
                     oldest.retain(|task| !task.is_finished());
@@ -97,45 +99,56 @@ impl PeerServer {
         stream.set_nodelay(true)?;
         let keys = Arc::clone(&self.keys.borrow());
         let negotiated = handshake::respond(&mut stream, &keys, self.versions).await?;
-        let (mut reader, writer) = pipe::split(stream, negotiated.session, &self.stats);
-        let first = reader.record().await.map_err(|_error| HandshakeError::Unauthenticated)?.to_vec();
-        Ok(AuthenticatedPeer { reader, writer, key: negotiated.key, caller: negotiated.caller, first })
+        let mut stream = EncryptedStream::new(stream, negotiated.session, &self.stats);
+        match poll_fn(|cx| stream.poll_record(cx)).await {
+            Ok(true) => Ok(AuthenticatedPeer { stream, key: negotiated.key, caller: negotiated.caller }),
+            Ok(false) | Err(_) => Err(HandshakeError::Unauthenticated),
+        }
     }
 
     async fn serve(self, peer: AuthenticatedPeer, drain: drain::Watch) {
-        let AuthenticatedPeer { mut reader, mut writer, key, caller, first } = peer;
         let _open = ConnectionGuard::count(&self.stats.incoming);
-        let serving = IncomingCalls::new(Arc::clone(&caller), &self.services, &self.stats);
-        let ended = tokio::select! {
-            biased; // requests that have arrived are handled, whatever happens to the connection
-            error = serving.read(first, &mut reader) => Err(error),
-            written = serving.write(&mut writer) => written,
-            () = self.supervise(&serving, &key, drain) => Ok(()),
-        };
-        if let Err(reason) = ended {
+        let caller = Arc::clone(&peer.caller);
+        if let Err(reason) = self.serve_calls(peer, drain).await {
             tracing::debug!(peer = &*caller, %reason, "connection from peer ended");
         }
     }
 
-    /// Closes the connection when the process drains or the key is revoked; resolves when its time is up.
-    async fn supervise(&self, serving: &IncomingCalls, key: &PeerKey, mut drain: drain::Watch) {
-        let mut keys = self.keys.clone();
-        let revoked = async {
-            if keys.wait_for(|keys| !keys.accepts(key)).await.is_err() {
-                std::future::pending::<()>().await;
+    /// Runs the connection. When the process drains or the key is revoked, sends GOAWAY and lets the calls end.
+    async fn serve_calls(&self, peer: AuthenticatedPeer, drain: drain::Watch) -> Result<(), ConnectionError> {
+        let handshake = timeout(HANDSHAKE_TIMEOUT, wire::configured!(Builder::new()).handshake(peer.stream));
+        let mut connection = handshake.await.map_err(|_elapsed| ConnectionError::Silent)??;
+        let pings = connection.ping_pong().expect("taken once");
+        let (serving, mut calls) = (IncomingCalls::new(peer.caller, &self.services, &self.stats), JoinSet::new());
+        let (mut signaled, mut forced) = (drain.clone(), drain);
+        // `FuturesUnordered` polls these only when they were woken themselves, not for each call.
+        let mut events = FuturesUnordered::from_iter([
+            signaled.signaled().map(|()| None).boxed(),
+            self.revoked(&peer.key).map(|()| None).boxed(),
+            forced.forced().map(|()| Some(Ok(()))).boxed(),
+            self.revoked(&peer.key).then(|()| sleep(REVOKED_GRACE)).map(|()| Some(Ok(()))).boxed(),
+            wire::keep_alive(pings).map(|error| Some(Err(error))).boxed(),
+        ]);
+        loop {
+            tokio::select! {
+                biased; // requests that have arrived are handled, whatever happens to the connection
+                accepted = connection.accept() => {
+                    let Some((request, respond)) = accepted.transpose()? else { return Ok(()) };
+                    // Bounds the number of finished tasks.
+                    while calls.try_join_next().is_some() {}
+                    calls.spawn(Arc::clone(&serving).serve(request, respond));
+                }
+                Some(event) = events.next() => match event {
+                    None => connection.graceful_shutdown(),
+                    Some(ended) => return ended,
+                },
             }
-        };
-        let mut forced = drain.clone();
-        tokio::select! {
-            biased; // the drain has a deadline of its own
-            () = drain.signaled() => {
-                serving.close();
-                forced.forced().await;
-            }
-            () = revoked => {
-                serving.leave();
-                tokio::time::sleep(REVOKED_GRACE).await;
-            }
+        }
+    }
+
+    async fn revoked(&self, key: &PeerKey) {
+        if self.keys.clone().wait_for(|keys| !keys.accepts(key)).await.is_err() {
+            std::future::pending::<()>().await;
         }
     }
 

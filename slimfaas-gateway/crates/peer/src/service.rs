@@ -125,7 +125,7 @@ pub enum NotDone {
     /// The limit of outgoing connections is reached.
     #[error("too many connections to peers")]
     TooManyPeers,
-    /// The deadline passed before the request was sent completely.
+    /// The deadline passed before the request was sent.
     #[error("timed out before the request was sent")]
     Deadline,
     /// The connection attempt or the handshake failed, for the given reason.
@@ -134,11 +134,8 @@ pub enum NotDone {
     /// The connection was refused: the peer's host is up, but no process listens on the port.
     #[error("the peer is not running")]
     NotRunning,
-    /// The connection was lost before the request was sent completely.
-    #[error("connection lost before the request was sent")]
-    Disconnected,
-    /// This gateway or the peer is draining.
-    #[error("this gateway or the peer is shutting down")]
+    /// This gateway is draining.
+    #[error("this gateway is shutting down")]
     Closing,
     /// The peer has reached its limit of calls or bytes in flight.
     #[error("the peer is overloaded")]
@@ -159,39 +156,6 @@ pub enum Lost {
     Disconnected,
 }
 
-/// The status of a reply, with its code on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReplyStatus {
-    Done = 0,
-    Failed = 1,
-    Busy = 2,
-    NoService = 3,
-    Closing = 4,
-    TooLarge = 5,
-}
-
-impl ReplyStatus {
-    pub(crate) fn of(code: u8) -> Option<Self> {
-        [Self::Done, Self::Failed, Self::Busy, Self::NoService, Self::Closing, Self::TooLarge]
-            .into_iter()
-            .find(|outcome| *outcome as u8 == code)
-    }
-
-    pub(crate) fn into_result(self, payload: Bytes) -> Result<Bytes, CallError> {
-        Err(CallError::NotDone(match self {
-            Self::Done => return Ok(payload),
-            Self::Failed => {
-                let text = String::from_utf8_lossy(&payload).into_owned();
-                return Err(CallError::Failed(ServiceError(text)));
-            }
-            Self::Busy => NotDone::Busy,
-            Self::NoService => NotDone::NoService,
-            Self::Closing => NotDone::Closing,
-            Self::TooLarge => NotDone::TooLarge,
-        }))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,21 +167,5 @@ mod tests {
             assert_eq!(CallKind::ALL[kind.index()], kind);
         }
         assert_eq!((CallKind::of(0), CallKind::of(9)), (None, None));
-        for code in 0..6 {
-            assert_eq!(ReplyStatus::of(code).map(|outcome| outcome as u8), Some(code));
-        }
-        assert_eq!(ReplyStatus::of(6), None);
-    }
-
-    #[test]
-    fn only_unprocessed_calls_are_repeatable() {
-        let repeatable =
-            |outcome: ReplyStatus| outcome.into_result(Bytes::new()).map_err(|error| error.is_repeatable());
-        assert_eq!(repeatable(ReplyStatus::Done), Ok(Bytes::new()));
-        assert_eq!(repeatable(ReplyStatus::Failed), Err(false));
-        for outcome in [ReplyStatus::Busy, ReplyStatus::NoService, ReplyStatus::Closing, ReplyStatus::TooLarge] {
-            assert_eq!(repeatable(outcome), Err(true));
-        }
-        assert!(!CallError::Unknown(Lost::Disconnected).is_repeatable());
     }
 }

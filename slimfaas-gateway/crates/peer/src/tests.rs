@@ -7,23 +7,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::StatusCode;
 use slimfaas_runtime::clock;
 use slimfaas_runtime::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 
 use self::paused::{without_timers, yield_until};
-use super::frame::{Frames, MessageHead, PeerFrame, ProtocolError};
 use super::handshake::{HandshakeError, Negotiated};
-use super::limits::{BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, SILENCE_MAX, bulk_bytes};
-use super::link::Enqueued;
+use super::limits::{BULK_BYTES_MAX, CALLS_MAX, CONNECTIONS_MAX, IDLE_MAX, PING_PERIOD, PING_TIMEOUT, bulk_bytes};
 use super::noise::Handshake;
-use super::pipe::{RecordReader, RecordWriter};
-use super::service::ReplyStatus;
-use super::serving::IncomingCalls;
+use super::stream::EncryptedStream;
 use super::*;
 
-const NEXT: Versions = Versions { newest: 2, oldest: 2 };
+/// The protocol before HTTP/2.
+const FIRST: Versions = Versions { newest: 1, oldest: 1 };
 
 /// Deadline of calls and waits; only failing tests reach it.
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -62,31 +60,19 @@ fn gateway(versions: Versions) -> Running {
     Running { address, client, stats, _drain: drain, _tasks: tasks }
 }
 
-async fn dial(address: SocketAddr) -> (RecordReader, RecordWriter) {
+async fn dial(address: SocketAddr) -> EncryptedStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let Negotiated { session, .. } =
         handshake::initiate(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await.unwrap();
-    pipe::split(stream, session, &Arc::default())
+    EncryptedStream::new(stream, session, &Arc::default())
 }
 
-async fn send(writer: &mut RecordWriter, frames: &[PeerFrame<'_>]) {
-    let mut frames = Some(frames);
-    let fill = |record: &mut Vec<u8>| frames.take().into_iter().flatten().for_each(|frame| frame.write(record));
-    writer.flush(fill).await.unwrap();
-}
-
-fn begin(id: u32, kind: CallKind, total: u32, data: &[u8]) -> PeerFrame<'_> {
-    PeerFrame::Begin { id, head: MessageHead { code: kind as u8, millis: 60_000, total }, data }
-}
-
-/// The outcomes of the next record, by call.
-async fn outcomes(reader: &mut RecordReader) -> Vec<(u32, Option<ReplyStatus>)> {
-    let record = tokio::time::timeout(TIMEOUT, reader.record()).await.expect("in time").unwrap();
-    let outcome = |frame: Result<PeerFrame<'_>, ProtocolError>| match frame.unwrap() {
-        PeerFrame::Begin { id, head, .. } => Some((id, ReplyStatus::of(head.code))),
-        _ => None,
-    };
-    Frames(record).filter_map(outcome).collect()
+/// Opens a connection that sends the preface of HTTP/2, and nothing after it.
+async fn dial_silently(address: SocketAddr) -> EncryptedStream {
+    let mut stream = dial(address).await;
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream.flush().await.unwrap();
+    stream
 }
 
 async fn until(what: &str, mut done: impl FnMut() -> bool) {
@@ -99,7 +85,7 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
 
 #[tokio::test]
 async fn version_mismatch_is_reported_on_both_ends() {
-    let (old, new) = (gateway(VERSIONS), gateway(NEXT));
+    let (old, new) = (gateway(FIRST), gateway(VERSIONS));
     for (from, to, ours, theirs) in [(&old, &new, 1, 2), (&new, &old, 2, 1)] {
         let deadline = clock::now() + TIMEOUT;
         let refused = from.client.call(to.address, CallKind::Raft, Bytes::new(), deadline).await;
@@ -110,14 +96,14 @@ async fn version_mismatch_is_reported_on_both_ends() {
         assert_eq!(to.stats.handshakes_failed_incoming.load(Ordering::Relaxed), 1);
     }
     let mut stream = TcpStream::connect(new.address).await.unwrap();
-    let refused = handshake::initiate(&mut stream, keys().current().unwrap(), "raw", VERSIONS).await;
-    assert!(matches!(refused, Err(HandshakeError::Version { ours: VERSIONS, theirs: NEXT })));
+    let refused = handshake::initiate(&mut stream, keys().current().unwrap(), "raw", FIRST).await;
+    assert!(matches!(refused, Err(HandshakeError::Version { ours: FIRST, theirs: VERSIONS })));
 }
 
 #[tokio::test]
 async fn replayed_first_message_does_not_authenticate() {
     let gateway = gateway(VERSIONS);
-    let (_, first) = Handshake::initiate(keys().current().unwrap().bytes(), &[0, 1, 0, 1, b'x']);
+    let (_, first) = Handshake::initiate(keys().current().unwrap().bytes(), &[0, 2, 0, 2, b'x']);
     let mut stream = TcpStream::connect(gateway.address).await.unwrap();
     let framed = [&u16::try_from(first.len()).unwrap().to_be_bytes()[..], &first].concat();
     stream.write_all(&framed).await.unwrap();
@@ -133,67 +119,61 @@ async fn replayed_first_message_does_not_authenticate() {
 #[tokio::test]
 async fn refuses_calls_beyond_the_limits_one_by_one() {
     let gateway = gateway(VERSIONS);
-    let (mut reader, mut writer) = dial(gateway.address).await;
-    let over = u32::try_from(CallKind::Raft.limits().request + 1).unwrap();
-    send(&mut writer, &[begin(1, CallKind::Raft, over, b"x"), begin(2, CallKind::Permits, 0, b"")]).await;
-    let refused = outcomes(&mut reader).await;
-    assert_eq!(refused, [(1, Some(ReplyStatus::TooLarge)), (2, Some(ReplyStatus::NoService))]);
+    let (mut sender, connection) = h2::client::handshake(dial(gateway.address).await).await.unwrap();
+    let _connection = JoinSet::from_iter([connection]);
+    let mut call = |kind, bytes| sender.send_request(wire::request(kind, bytes, TIMEOUT), bytes == 0).unwrap();
+    let served = |kind: CallKind| gateway.stats.served[kind.index()].load(Ordering::Relaxed) as usize;
+    let (too_large, _body) = call(CallKind::Raft, CallKind::Raft.limits().request + 1);
+    assert_eq!(too_large.await.unwrap().status(), StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(call(CallKind::Permits, 0).0.await.unwrap().status(), StatusCode::NOT_FOUND);
 
     let fit = BULK_BYTES_MAX / bulk_bytes(CallKind::BodyRead, 0);
-    let bulk: Vec<PeerFrame<'_>> = (10..).take(fit + 1).map(|id| begin(id, CallKind::BodyRead, 0, b"")).collect();
-    send(&mut writer, &bulk).await;
-    assert_eq!(outcomes(&mut reader).await, [(10 + fit as u32, Some(ReplyStatus::Busy))]);
-
-    let small: Vec<PeerFrame<'_>> =
-        (100..).take(CALLS_MAX - fit + 1).map(|id| begin(id, CallKind::Raft, 0, b"")).collect();
-    send(&mut writer, &small).await;
-    assert_eq!(outcomes(&mut reader).await, [(100 + (CALLS_MAX - fit) as u32, Some(ReplyStatus::Busy))]);
+    let mut running: Vec<_> = (0..fit).map(|_| call(CallKind::BodyRead, 0)).collect();
+    assert_eq!(call(CallKind::BodyRead, 0).0.await.unwrap().status(), StatusCode::TOO_MANY_REQUESTS);
     // A cancelled call frees its share.
-    send(&mut writer, &[PeerFrame::Cancel { id: 10 }, begin(5000, CallKind::BodyRead, 0, b""), PeerFrame::Ping]).await;
-    assert_eq!(outcomes(&mut reader).await, []);
+    running.pop();
+    assert_eq!(call(CallKind::Permits, 0).0.await.unwrap().status(), StatusCode::NOT_FOUND);
+    running.push(call(CallKind::BodyRead, 0));
+    until("it is served", || served(CallKind::BodyRead) == fit + 1).await;
+
+    // A body that is longer than announced reaches no service.
+    let (longer, mut body) = call(CallKind::Raft, 1);
+    body.send_data(Bytes::from_static(b"xx"), true).unwrap();
+    assert!(longer.await.is_err());
+    assert_eq!((served(CallKind::Raft), sender.current_max_send_streams()), (0, CALLS_MAX));
 }
 
 #[tokio::test]
 async fn closes_connections_on_protocol_violations_and_silence() {
     let gateway = gateway(VERSIONS);
     let open = || gateway.stats.incoming.load(Ordering::Relaxed);
-    for frames in [
-        &[PeerFrame::Pong][..],
-        &[begin(1, CallKind::Raft, 0, b""), begin(1, CallKind::Raft, 0, b"")],
-        &[begin(1, CallKind::Raft, 1, b"xx")],
-        &[begin(1, CallKind::Raft, 3, b"x"), PeerFrame::More { id: 1, data: b"xxx" }],
-    ] {
-        let (_reader, mut writer) = dial(gateway.address).await;
-        send(&mut writer, &[PeerFrame::Ping]).await;
-        until("it is open", || open() == 1).await;
-        send(&mut writer, frames).await;
-        // The violation must close the connection, not the silence after it.
-        without_timers(yield_until(|| open() == 0)).await;
-    }
+    let mut stream = dial_silently(gateway.address).await;
+    until("it is open", || open() == 1).await;
+    // DATA on stream 0.
+    stream.write_all(&[0; 9]).await.unwrap();
+    stream.flush().await.unwrap();
+    // The violation must close the connection, not the silence after it.
+    without_timers(yield_until(|| open() == 0)).await;
+
     let began = clock::now();
-    let (_reader, mut writer) = dial(gateway.address).await;
-    send(&mut writer, &[PeerFrame::Ping]).await;
+    let _stream = dial_silently(gateway.address).await;
     until("it is open", || open() == 1).await;
     until("it is closed for its silence", || open() == 0).await;
-    assert!(began.elapsed() >= SILENCE_MAX);
+    assert!(began.elapsed() >= PING_PERIOD + PING_TIMEOUT);
 }
 
 #[tokio::test]
 async fn limits_the_number_of_connections() {
     let gateway = gateway(VERSIONS);
     let open = || gateway.stats.incoming.load(Ordering::Relaxed);
-    // On a busy machine the handshakes take longer than `SILENCE_MAX`, which would close the first connections.
+    // On a busy machine the handshakes take longer than a ping may, which would close the first connections.
     without_timers(async {
         let mut held = Vec::new();
         for _ in 0..CONNECTIONS_MAX {
-            let (reader, mut writer) = dial(gateway.address).await;
-            send(&mut writer, &[PeerFrame::Ping]).await;
-            held.push((reader, writer));
+            held.push(dial_silently(gateway.address).await);
         }
         yield_until(|| open() == CONNECTIONS_MAX as i64).await;
-        let (mut reader, mut writer) = dial(gateway.address).await;
-        send(&mut writer, &[PeerFrame::Ping]).await;
-        assert!(reader.record().await.is_err());
+        assert!(dial_silently(gateway.address).await.read_u8().await.is_err());
         assert_eq!(open(), CONNECTIONS_MAX as i64);
     })
     .await;
@@ -208,46 +188,34 @@ async fn calls_to_a_silent_peer_have_an_unknown_outcome() {
     let mut mute = JoinSet::new();
     mute.spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let negotiated = handshake::respond(&mut stream, &keys(), VERSIONS).await.unwrap();
-        let (mut reader, _writer) = pipe::split(stream, negotiated.session, &Arc::default());
-        while reader.record().await.is_ok() {}
+        handshake::respond(&mut stream, &keys(), VERSIONS).await.unwrap();
+        stream.read_to_end(&mut Vec::new()).await.ok();
     });
     let began = clock::now();
-    let deadline = began + TIMEOUT;
-    let lost = gateway.client.call(address, CallKind::Raft, Bytes::new(), deadline).await;
+    let lost = gateway.client.call(address, CallKind::Raft, Bytes::new(), began + TIMEOUT).await;
     assert_eq!(lost, Err(CallError::Unknown(Lost::Disconnected)));
-    assert!(began.elapsed() >= SILENCE_MAX, "{:?}", began.elapsed());
+    assert!(began.elapsed() >= PING_PERIOD + PING_TIMEOUT, "{:?}", began.elapsed());
 }
 
 #[tokio::test]
-async fn limits_unread_refusals() {
-    let serving = IncomingCalls::new("raw".into(), &Arc::default(), &Arc::default());
-    let mut tasks = JoinSet::new();
-    let refused = |id: u32| {
-        let mut record = Vec::new();
-        begin(id, CallKind::Raft, 0, b"").write(&mut record);
-        record
+async fn closes_idle_connections_and_keeps_used_ones() {
+    let (one, other) = (gateway(VERSIONS), gateway(VERSIONS));
+    let call = || one.client.call(other.address, CallKind::Permits, Bytes::new(), clock::now() + TIMEOUT);
+    let open = || one.stats.outgoing.load(Ordering::Relaxed);
+    // In steps, so that pings get their replies.
+    let pass = async |time: Duration| {
+        for _ in 0..time.as_millis() / 100 {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
     };
-    for id in 0..CALLS_MAX as u32 {
-        assert_eq!(serving.take(&refused(id), &mut tasks), Ok(()));
-    }
-    assert_eq!(serving.take(&refused(9999), &mut tasks), Err(ProtocolError::TooManyRefused));
-}
-
-#[tokio::test(start_paused = true)]
-async fn link_ends_after_an_idle_period() {
-    let link = Arc::new(PeerLink::new(([127, 0, 0, 1], 1).into()));
-    let deadline = clock::now() + Duration::from_secs(3600);
-    let Ok(Enqueued::Waiting(call)) = link.enqueue(CallKind::Raft, Bytes::new(), deadline, link.reserve(0).await)
-    else {
-        panic!("the link is new");
-    };
-    tokio::time::sleep(IDLE_MAX - Duration::from_millis(1)).await;
-    assert!(!link.is_unwanted());
-    tokio::time::sleep(Duration::from_millis(1)).await;
-    assert!(link.is_unwanted() && !link.end_if_idle(), "a call waits");
-    drop(call);
-    assert!(link.end_if_idle());
-    let late = link.enqueue(CallKind::Raft, Bytes::new(), deadline, link.reserve(0).await);
-    assert!(matches!(late, Ok(Enqueued::LinkEnded)));
+    without_timers(async {
+        for _ in 0..3 {
+            assert_eq!(call().await, Err(CallError::NotDone(NotDone::NoService)));
+            pass(IDLE_MAX * 9 / 10).await;
+            assert_eq!(open(), 1);
+        }
+        pass(2 * IDLE_MAX).await;
+        yield_until(|| open() == 0).await;
+    })
+    .await;
 }

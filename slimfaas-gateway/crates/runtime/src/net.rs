@@ -11,7 +11,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use slimfaas_model::address::Address;
-pub use tokio::net::tcp::{OwnedReadHalf as ReadHalf, OwnedWriteHalf as WriteHalf};
 pub use tokio::net::{TcpListener, TcpStream};
 
 /// Connections that wait to be accepted, per listening socket. Linux caps it at `net.core.somaxconn` (4096).

@@ -377,7 +377,7 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
                 assert_eq!((request.version(), request.uri().path()), (http::Version::HTTP_2, "/health"));
-                Ok::<_, Infallible>(http::Response::new(Full::default()))
+                Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
             });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             builder.serve_connection(TokioIo::new(stream), service).await.ok();

@@ -30,8 +30,8 @@ async fn transfers_requests_and_replies_of_any_size() {
         let reply = one.client.call(other.address, CallKind::BodyRead, request, soon()).await;
         assert_eq!(reply, Ok(Bytes::from(vec![7; size])), "{size}");
     }
-    assert_eq!(one.stats.outgoing.load(Ordering::Relaxed), 1);
-    assert_eq!(other.stats.incoming.load(Ordering::Relaxed), 1);
+    assert_eq!(one.stats.outgoing.load(Ordering::Relaxed), 2, "one is for bulk transfers");
+    assert_eq!(other.stats.incoming.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
@@ -217,11 +217,11 @@ async fn calls_over_the_limit_wait() {
     // 16 MiB hold 15 replies of 1 MiB and 4 KiB.
     until("the bulk is full", || gate.inside.load(Ordering::SeqCst) == 15).await;
     begin(&mut calls, CallKind::Raft, 1024);
-    until("the calls are full", || gate.inside.load(Ordering::SeqCst) == 1024).await;
+    until("the calls are full", || gate.inside.load(Ordering::SeqCst) == 15 + 1024).await;
     let late =
         one.client.call(other.address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(50)).await;
     assert_eq!(late, Err(CallError::NotDone(NotDone::Deadline)));
-    assert_eq!(gate.inside.load(Ordering::SeqCst), 1024);
+    assert_eq!(gate.inside.load(Ordering::SeqCst), 15 + 1024);
     while !calls.is_empty() {
         gate.open.notify_waiters();
         if let Ok(Some(result)) = tokio::time::timeout(Duration::from_millis(20), calls.join_next()).await {
@@ -254,7 +254,7 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
         assert!(clock::now() < end, "the draining peer still accepts calls");
     }
     let refused = one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await;
-    assert_eq!(refused, Err(CallError::NotDone(NotDone::Closing)));
+    assert!(refused.is_err_and(|error| error.is_repeatable()));
     gate.open.notify_waiters();
     assert_eq!(calls.join_next().await.expect("a call").expect("does not panic"), Ok(Bytes::new()));
     let forced = ends.join_next().await.expect("a drain").expect("does not panic");

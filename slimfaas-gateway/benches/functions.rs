@@ -10,12 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_proxy::stats::TrafficStats;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_scaler::decide::Reason;
 use slimfaas_scaler::{Authority, ScaleObserver, Scaler, WakeHandle};
 use slimfaas_store::bodies::{self, Bodies};
@@ -99,7 +101,8 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     let options =
         bodies::BodiesOptions { name, dir: dir.join("bodies"), quota: 0, store: store.clone(), client: None, peers };
     let bodies = Bodies::new(options).0;
-    let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Noop), Vec::new(), Arc::default());
+    let stats = Arc::new(AsyncStats::new(&Instruments::default()));
+    let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Noop), Vec::new(), stats);
     tokio::spawn(async move {
         // The triggers must live as long as the worker.
         let ((_leaving, leaving), (_end, end)) = (drain::channel(), drain::channel());

@@ -141,10 +141,10 @@ impl App {
         fit_allocator(budgets.memory);
         let (admission, limits) = admission(&config, budgets.process.connections, instruments);
         let history = History::new(&table, budgets.process.history);
-        instruments.observe(Arc::clone(&history)).gauge(
+        instruments.observe(Arc::clone(&history)).value(
             "slimfaas_history_bytes",
             "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
-            |history, series| series.single(history.bytes()),
+            |history| history.bytes(),
         );
         let authority = channel.as_ref().map_or_else(Authority::sole, Channel::authority);
         let scraping = ScraperOptions {
@@ -430,7 +430,7 @@ impl BodyBuffers {
         let shown = Arc::clone(&events);
         let files = move || shown.files();
         let help = "Bodies of events in files.";
-        instruments.observe(files.clone()).gauge("slimfaas_event_body_file_bytes", help, |it, to| to.single(it().used));
+        instruments.observe(files.clone()).value("slimfaas_event_body_file_bytes", help, |it| it().used);
         instruments.budget("event_files", files);
         let Some(asynchronous) = asynchronous else { return Ok(Self { memory, events, intake: None }) };
         let intake = asynchronous.intake(memory.limit());

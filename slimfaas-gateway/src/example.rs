@@ -7,7 +7,6 @@ mod routes;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,11 +44,8 @@ pub async fn run(ports: &[u16], name: &str, start: SlowStart, stop: impl Future<
     sleep(start.delay).await;
     let stop = &stop.shared();
     let servers = ports.iter().map(|&port| async move {
-        let listener = net::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
-            // Fall back to IPv4.
-            .or_else(|_| net::listen(SocketAddr::from(([0, 0, 0, 0], port))))?;
         let name = if ports.len() > 1 { format!("{name}:{port}") } else { name.to_owned() };
-        serve(TcpListener::from_std(listener)?, &name, start.loading, stop.clone()).await
+        serve(net::listen_everywhere(port)?, &name, start.loading, stop.clone()).await
     });
     try_join_all(servers).await.map(drop)
 }

@@ -43,12 +43,6 @@ impl JobStats {
     }
 }
 
-impl Default for JobStats {
-    fn default() -> Self {
-        Self::new(&Instruments::default())
-    }
-}
-
 pub(super) fn outcome(name: &'static str) -> KeyValue {
     KeyValue::new("outcome", name)
 }
@@ -75,7 +69,7 @@ fn runs(store: &Store, series: &Series<'_>) {
             let (name, namespace) = (Arc::clone(&job.name), Arc::clone(&job.namespace));
             let labels =
                 [KeyValue::new("job", name), KeyValue::new("namespace", namespace), KeyValue::new("state", state)];
-            series.labelled(&labels, count);
+            series.observe(&labels, count);
         }
     }
 }

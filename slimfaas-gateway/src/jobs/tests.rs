@@ -82,7 +82,10 @@ impl Fixture {
             JobLimits { request_bytes: 1000, waiting_per_job: 10, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), self.processes.jobs(), "default");
         let runner: Arc<dyn JobRunner> = Arc::<LocalCluster>::clone(&self.processes);
-        let (store, stats) = (self.stores.store(node), Arc::default());
+        let (store, stats) = (
+            self.stores.store(node),
+            Arc::new(super::stats::JobStats::new(&slimfaas_runtime::metrics::Instruments::default())),
+        );
         let (table, cluster) = (Arc::clone(&self.table), Arc::<LocalCluster>::clone(&self.processes));
         Jobs { store, definitions, runner, table, cluster, limits, spec_bytes: u64::MAX, stats, tracer: None }
     }

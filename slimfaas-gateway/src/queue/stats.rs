@@ -37,9 +37,3 @@ impl AsyncStats {
         self.attempts.add(1, &[KeyValue::new("outcome", outcome)]);
     }
 }
-
-impl Default for AsyncStats {
-    fn default() -> Self {
-        Self::new(&Instruments::default())
-    }
-}

@@ -462,7 +462,8 @@ mod tests {
         });
         let live = Arc::clone(&table.view().function(&function("f")).unwrap().live);
         let wake = Arc::new(WakeHandle::default());
-        let worker = QueueWorker::new(store, bodies, table, wake, Vec::new(), Arc::default());
+        let stats = Arc::new(AsyncStats::new(&slimfaas_runtime::metrics::Instruments::default()));
+        let worker = QueueWorker::new(store, bodies, table, wake, Vec::new(), stats);
         let ((_effects, effects), (_trigger, end)) = (mpsc::unbounded_channel(), drain::channel());
         let mut running = JoinSet::new();
         running.spawn(worker.run(effects, end.clone(), end));

@@ -11,11 +11,14 @@ use slimfaas_config::jobs::JobsConfiguration;
 use slimfaas_gateway::jobs;
 use slimfaas_gateway::jobs::definitions::Definitions;
 use slimfaas_gateway::jobs::handle::Jobs;
+use slimfaas_gateway::jobs::stats::JobStats;
+use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_proxy::deliver::Delivery;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::Instruments;
 use slimfaas_store::bodies::{Bodies, BodiesOptions};
 use slimfaas_store::budget::StoreBudget;
 use slimfaas_store::state::queue::command::Command;
@@ -275,8 +278,14 @@ impl Process {
         let tapped = self.tap(runtime, effects, journal.clone());
         let bodies = self.bodies();
         runtime.spawn(self.jobs_worker().run(is_end.clone()));
-        let worker =
-            QueueWorker::new(self.store, bodies, self.table, Arc::new(NeverSleeps), vec![core], Arc::default());
+        let worker = QueueWorker::new(
+            self.store,
+            bodies,
+            self.table,
+            Arc::new(NeverSleeps),
+            vec![core],
+            Arc::new(AsyncStats::new(&Instruments::default())),
+        );
         runtime.spawn(async move {
             worker.run(tapped, is_leaving, is_end).await;
             let _store_failed = stop.send(()).is_err();
@@ -295,7 +304,8 @@ impl Process {
         let limits =
             JobLimits { request_bytes: 1000, waiting_per_job: 20, waiting: 20, schedules_per_job: 5, schedules: 5 };
         let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
-        let (store, spec_bytes, stats) = (self.store.clone(), u64::MAX, Arc::default());
+        let (store, spec_bytes) = (self.store.clone(), u64::MAX);
+        let stats = Arc::new(JobStats::new(&Instruments::default()));
         let (table, cluster) = (Arc::clone(&self.table), Arc::<Runner>::clone(&self.runner));
         let handle = Jobs { store, definitions, runner, table, cluster, limits, spec_bytes, stats, tracer: None };
         jobs::worker::JobsWorker::new(handle, Arc::new(NeverSleeps))

@@ -14,6 +14,7 @@ use slimfaas_cluster::kube::node::{NodeApi, NodeApiError};
 use slimfaas_ebpf::contract::GuardFlags;
 use slimfaas_model::visibility::CallerSelector;
 use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_runtime::net;
 use slimfaas_runtime::signal::Termination;
 use tokio::task::JoinSet;
 
@@ -124,10 +125,12 @@ pub async fn run(options: RunOptions, termination: Termination) -> Result<(), Ag
     let mut agent = Agent::load(&options)?;
     agent.scan_cgroups().await?;
     agent.publish_status();
-    let listener =
-        status::bind(options.listen).map_err(|source| AgentError::Listen { address: options.listen, source })?;
+    let listener = net::listen(options.listen)
+        .and_then(net::TcpListener::from_std)
+        .map_err(|source| AgentError::Listen { address: options.listen, source })?;
     let mut tasks = JoinSet::new();
-    tasks.spawn(status::serve(listener, Arc::clone(&agent.status)));
+    let shown = Arc::clone(&agent.status);
+    tasks.spawn(net::status::serve(listener, move |path| status::answer(path, &shown.lock())));
     agent.follow(&api, &options.node, termination).await?;
     if !agent.observed.own.is_uninstalled() {
         tracing::info!("shutting down; pinned programs stay attached");

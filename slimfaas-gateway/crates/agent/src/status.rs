@@ -1,32 +1,13 @@
-//! Serves `/health`, `/ready` and `/metrics` of the agent.
+//! Answers `/health`, `/ready` and `/metrics` of the agent.
 
-use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
-use http::{Response, StatusCode};
-use http_body_util::Full;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use parking_lot::Mutex;
+use http::StatusCode;
 use prometheus::{
     GaugeVec, IntCounterVec, Opts, Registry, TextEncoder, register_gauge_with_registry,
     register_int_counter_with_registry,
 };
 use slimfaas_ebpf::contract::Counter;
-use slimfaas_runtime::net::TcpListener;
-use tokio::task::JoinSet;
 
 use super::kernel::{Forger, KernelCounters};
-
-/// Maximum number of open connections; only scrapers and probes connect.
-const CONNECTIONS_MAX: usize = 32;
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retry delay after a failed accept, for example when file descriptors have run out.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AgentStatus {
@@ -46,38 +27,8 @@ pub(crate) struct AgentStatus {
     pub(crate) key_generation: u32,
 }
 
-pub(crate) async fn serve(listener: TcpListener, status: Arc<Mutex<AgentStatus>>) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased; // ended connections first
-            Some(_ended) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                let Ok((stream, _)) = accepted else {
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                };
-                let status = Arc::clone(&status);
-                connections.spawn(async move {
-                    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-                        let answer = answer(request.uri().path(), &status.lock());
-                        async move { Ok::<_, Infallible>(answer) }
-                    });
-                    let mut server = http1::Builder::new();
-                    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-                    let _ended = server.serve_connection(TokioIo::new(stream), service).await;
-                });
-            }
-        }
-    }
-}
-
-pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
-    TcpListener::from_std(slimfaas_runtime::net::listen(address)?)
-}
-
-fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
-    let (status, text) = match path {
+pub(crate) fn answer(path: &str, shown: &AgentStatus) -> (StatusCode, String) {
+    match path {
         "/health" => (StatusCode::OK, "OK".to_owned()),
         "/ready" if shown.pending.is_empty() => (StatusCode::OK, "READY".to_owned()),
         "/ready" => {
@@ -86,12 +37,7 @@ fn answer(path: &str, shown: &AgentStatus) -> Response<Full<Bytes>> {
         }
         "/metrics" => (StatusCode::OK, metrics(shown).expect("names and labels are valid constants")),
         _ => (StatusCode::NOT_FOUND, String::new()),
-    };
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    *response.status_mut() = status;
-    let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
-    response
+    }
 }
 
 /// Renders the status in the Prometheus text format.
@@ -142,12 +88,12 @@ mod tests {
     #[test]
     fn is_ready_when_nothing_is_pending() {
         let mut shown = AgentStatus::default();
-        assert_eq!(answer("/ready", &shown).status(), StatusCode::OK);
+        assert_eq!(answer("/ready", &shown).0, StatusCode::OK);
         shown.pending = vec!["the tag keys"];
-        assert_eq!(answer("/ready", &shown).status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(answer("/health", &shown).status(), StatusCode::OK);
-        assert_eq!(answer("/metrics", &shown).status(), StatusCode::OK);
-        assert_eq!(answer("/", &shown).status(), StatusCode::NOT_FOUND);
+        assert_eq!(answer("/ready", &shown).0, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(answer("/health", &shown).0, StatusCode::OK);
+        assert_eq!(answer("/metrics", &shown).0, StatusCode::OK);
+        assert_eq!(answer("/", &shown).0, StatusCode::NOT_FOUND);
     }
 
     #[test]

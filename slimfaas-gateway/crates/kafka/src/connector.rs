@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use http::StatusCode;
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::drain;
+use slimfaas_runtime::net;
 use slimfaas_runtime::signal::Termination;
 use slimfaas_runtime::workers::Workers;
+use tokio::task::JoinSet;
 
 use crate::gateway::GatewayClient;
 use crate::metrics::ConnectorMetrics;
 use crate::options::{self, DeliveryMode, KafkaOptions};
-use crate::{client, consumer, monitor, server};
+use crate::{client, consumer, monitor};
 
 /// Maximum wait for in-flight requests after SIGTERM; Kubernetes allows 30 s in total.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -47,8 +50,16 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     let (trigger, watch) = drain::channel();
     let metrics = Arc::<ConnectorMetrics>::default();
     let mut workers = Workers::default();
-    let listener = server::listen(options.port).with_context(|| format!("cannot listen on port {}", options.port))?;
-    workers.spawn("server", server::run(listener, Arc::clone(&metrics), watch.named("server")));
+    let listener =
+        net::listen_everywhere(options.port).with_context(|| format!("cannot listen on port {}", options.port))?;
+    let shown = Arc::clone(&metrics);
+    let server = net::status::serve(listener, move |path| match path {
+        "/metrics" => (StatusCode::OK, shown.text()),
+        "/health" => (StatusCode::OK, "OK".to_owned()),
+        _ => (StatusCode::NOT_FOUND, String::new()),
+    });
+    // It serves until the process ends.
+    let _server = JoinSet::from_iter([server]);
     for binding in &options.bindings {
         let name = format!("{} to {}", binding.topic, binding.target);
         let binding = Arc::new(binding.clone());

@@ -17,7 +17,6 @@ mod partition;
 mod progress;
 mod record;
 mod request;
-mod server;
 mod verdict;
 mod wake;
 

@@ -87,27 +87,6 @@ impl Work {
     }
 }
 
-/// Statistics of the body files on this gateway.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BodyState {
-    /// Number of body files.
-    pub files: u64,
-    /// Size of all body files, in bytes.
-    pub bytes: u64,
-    /// Bodies of queued requests that this gateway lacks.
-    pub missing: u64,
-    /// Total bodies stored.
-    pub stored: u64,
-    /// Failed uploads by reason.
-    pub refused: Vec<(&'static str, u64)>,
-    /// Total bodies restored from a peer.
-    pub repaired: u64,
-    /// Total body files found corrupt.
-    pub corrupt: u64,
-    /// Total unreferenced body files deleted.
-    pub swept: u64,
-}
-
 /// The state of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BudgetState {

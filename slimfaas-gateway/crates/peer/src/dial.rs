@@ -8,6 +8,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use h2::client::Builder;
 use slimfaas_model::address::Address;
+use slimfaas_runtime::metrics::InProgress;
 use slimfaas_runtime::{clock, net};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -17,7 +18,7 @@ use crate::key::{Keys, PeerKey};
 use crate::limits::{BACKOFF_MIN, CALLS_MAX, CURRENT_KEY_AFTER, HANDSHAKE_TIMEOUT, IDLE_MAX};
 use crate::link::{LinkState, PeerLink};
 use crate::service::NotDone;
-use crate::stats::{ConnectionGuard, PeerStats};
+use crate::stats::PeerStats;
 use crate::stream::EncryptedStream;
 use crate::wire::{self, ConnectionError};
 
@@ -95,7 +96,7 @@ impl Dialer {
         negotiated: Negotiated,
     ) -> Result<(), ConnectionError> {
         let stats = Arc::clone(&self.stats);
-        let _open = ConnectionGuard::count(&stats.outgoing);
+        let _open = InProgress::count(&stats.outgoing);
         let stream = EncryptedStream::new(stream, negotiated.session, &stats);
         let mut builder = wire::configured!(Builder::new());
         let (sender, mut connection) =

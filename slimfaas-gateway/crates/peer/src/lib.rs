@@ -31,6 +31,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use client::PeerClient;
+use futures::future::join;
 pub use service::{CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture};
 use slimfaas_model::peer::Peer;
 use slimfaas_runtime::drain;
@@ -82,7 +83,13 @@ pub struct PeerNetwork {
     listener: std::net::TcpListener,
     address: SocketAddr,
     services: Arc<Services>,
-    connector: PeerConnector,
+    name: Arc<str>,
+    versions: Versions,
+    source: KeySource,
+    keys: watch::Sender<Arc<Keys>>,
+    stats: Arc<PeerStats>,
+    client: PeerClient,
+    links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
 }
 
 impl PeerNetwork {
@@ -91,17 +98,23 @@ impl PeerNetwork {
     /// # Errors
     /// Fails if the name is too long, the key file is unreadable or invalid, or the port cannot be bound.
     pub fn bind(options: PeerNetworkOptions) -> Result<Self, BindError> {
-        let connector = PeerConnector::new(options.name, options.keys)?;
-        let failed = |source| BindError::Listen { address: options.listen, source };
-        net::check_unused(options.listen).map_err(failed)?;
-        let listener = net::listen(options.listen).map_err(failed)?;
+        let PeerNetworkOptions { listen, name, keys: source } = options;
+        if name.len() > NAME_BYTES_MAX {
+            return Err(BindError::Name);
+        }
+        let keys = watch::Sender::new(Arc::new(source.read()?));
+        let failed = |source| BindError::Listen { address: listen, source };
+        net::check_unused(listen).map_err(failed)?;
+        let listener = net::listen(listen).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        Ok(Self { listener, address, services: Arc::default(), connector })
+        let (services, stats) = (Arc::default(), Arc::default());
+        let (client, links) = PeerClient::new(&stats);
+        Ok(Self { listener, address, services, name, versions: VERSIONS, source, keys, stats, client, links })
     }
 
     /// Returns the name that this gateway presents to its peers.
     pub fn name(&self) -> &str {
-        &self.connector.name
+        &self.name
     }
 
     /// The bound address, with the actual port.
@@ -111,12 +124,12 @@ impl PeerNetwork {
 
     /// Returns a client. Its calls wait, within their deadlines, until the network runs.
     pub fn client(&self) -> PeerClient {
-        self.connector.client()
+        self.client.clone()
     }
 
     /// Returns the counters of the peer port.
     pub fn stats(&self) -> Arc<PeerStats> {
-        Arc::clone(&self.connector.stats)
+        Arc::clone(&self.stats)
     }
 
     /// Handles calls of `kind` with `service`, which replaces an earlier registration.
@@ -130,60 +143,18 @@ impl PeerNetwork {
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
     pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) -> io::Result<()> {
-        let Self { listener, services, connector, .. } = self;
+        let Self { listener, services, name, versions, source, keys, stats, client, links, .. } = self;
         let listener = TcpListener::from_std(listener)?;
-        let server = PeerServer {
-            versions: connector.versions,
-            keys: connector.keys.subscribe(),
-            services,
-            stats: Arc::clone(&connector.stats),
-            logged: Arc::default(),
-        };
-        tokio::join!(server.run(listener, drain.clone()), connector.run(membership, drain));
-        Ok(())
-    }
-}
-
-/// The outgoing half of a [`PeerNetwork`].
-struct PeerConnector {
-    name: Arc<str>,
-    versions: Versions,
-    source: KeySource,
-    keys: watch::Sender<Arc<Keys>>,
-    stats: Arc<PeerStats>,
-    client: PeerClient,
-    links: mpsc::UnboundedReceiver<Arc<PeerLink>>,
-}
-
-impl PeerConnector {
-    /// Reads the keys; needs no runtime.
-    ///
-    /// # Errors
-    /// Fails if the name is too long, or the key file is unreadable or invalid.
-    fn new(name: Arc<str>, source: KeySource) -> Result<Self, BindError> {
-        if name.len() > NAME_BYTES_MAX {
-            return Err(BindError::Name);
-        }
-        let keys = watch::Sender::new(Arc::new(source.read()?));
-        let stats = Arc::new(PeerStats::default());
-        let (client, links) = PeerClient::new(&stats);
-        Ok(Self { name, versions: VERSIONS, source, keys, stats, client, links })
-    }
-
-    /// Returns a client. Its calls wait, within their deadlines, until the connector runs.
-    fn client(&self) -> PeerClient {
-        self.client.clone()
-    }
-
-    /// Runs the outgoing connections as [`PeerNetwork::run`] does, without accepting any.
-    async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) {
-        let Self { name, versions, source, keys, stats, client, links } = self;
-        let dialer = Dialer { name, versions, keys: keys.subscribe(), stats };
+        let dialer = Dialer { name, versions, keys: keys.subscribe(), stats: Arc::clone(&stats) };
+        let server = PeerServer { versions, keys: keys.subscribe(), services, stats, logged: Arc::default() };
+        let connections =
+            join(server.run(listener, drain.clone()), run_links(dialer, &client, links, membership, drain));
         tokio::select! {
-            biased; // keys are reloaded until the last link has ended
-            () = run_links(dialer, &client, links, membership, drain) => {}
+            biased; // keys are reloaded until the last connection has ended
+            _ended = connections => {}
             () = source.follow(keys) => {}
         }
+        Ok(())
     }
 }
 

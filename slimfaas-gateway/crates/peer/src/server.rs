@@ -13,6 +13,7 @@ use h2::server::Builder;
 use parking_lot::Mutex;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::drain;
+use slimfaas_runtime::metrics::InProgress;
 use slimfaas_runtime::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -22,7 +23,7 @@ use crate::handshake::{self, HandshakeError, Versions};
 use crate::key::{Keys, PeerKey};
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_TIMEOUT, PENDING_MAX, REVOKED_GRACE};
 use crate::serving::{IncomingCalls, Services};
-use crate::stats::{ConnectionGuard, PeerStats};
+use crate::stats::PeerStats;
 use crate::stream::EncryptedStream;
 use crate::wire::{self, ConnectionError};
 
@@ -107,7 +108,7 @@ impl PeerServer {
     }
 
     async fn serve(self, peer: AuthenticatedPeer, drain: drain::Watch) {
-        let _open = ConnectionGuard::count(&self.stats.incoming);
+        let _open = InProgress::count(&self.stats.incoming);
         let caller = Arc::clone(&peer.caller);
         if let Err(reason) = self.serve_calls(peer, drain).await {
             tracing::debug!(peer = &*caller, %reason, "connection from peer ended");

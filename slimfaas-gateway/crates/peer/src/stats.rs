@@ -43,13 +43,13 @@ impl PeerStats {
             .counter("slimfaas_peer_calls_total", "Calls from this gateway to peers.", move |stats, series| {
                 for called in CallKind::ALL {
                     for (outcome, count) in OUTCOMES.into_iter().zip(&stats.calls[called.index()]) {
-                        series.labelled(&[kind(called), KeyValue::new("outcome", outcome)], occurred(count));
+                        series.observe(&[kind(called), KeyValue::new("outcome", outcome)], occurred(count));
                     }
                 }
             })
             .counter("slimfaas_peer_served_total", "Calls from peers to this gateway.", move |stats, series| {
                 for served in CallKind::ALL {
-                    series.labelled(&[kind(served)], occurred(&stats.served[served.index()]));
+                    series.observe(&[kind(served)], occurred(&stats.served[served.index()]));
                 }
             })
             .counter("slimfaas_peer_bytes_total", "Bytes on peer connections.", |stats, series| {
@@ -68,10 +68,10 @@ impl PeerStats {
                     by_direction(series, [("outgoing", outgoing), ("incoming", incoming)]);
                 },
             )
-            .gauge(
+            .value(
                 "slimfaas_peers_silent",
                 "Ready gateways that do not report the activity of their functions; nothing is scaled down meanwhile.",
-                |stats, series| series.single(&stats.silent),
+                |stats| stats.silent.load(Ordering::Relaxed),
             );
     }
 
@@ -88,21 +88,6 @@ impl PeerStats {
 
 fn by_direction(series: &Series<'_>, values: [(&'static str, impl Measurement); 2]) {
     for (direction, value) in values {
-        series.labelled(&[KeyValue::new("direction", direction)], value);
-    }
-}
-
-pub(crate) struct ConnectionGuard<'a>(&'a AtomicI64);
-
-impl<'a> ConnectionGuard<'a> {
-    pub(crate) fn count(gauge: &'a AtomicI64) -> Self {
-        gauge.fetch_add(1, Ordering::Relaxed);
-        Self(gauge)
-    }
-}
-
-impl Drop for ConnectionGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        series.observe(&[KeyValue::new("direction", direction)], value);
     }
 }

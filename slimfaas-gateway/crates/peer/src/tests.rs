@@ -51,7 +51,7 @@ fn gateway(versions: Versions) -> Running {
     let listen = ([127, 0, 0, 1], 0).into();
     let options = PeerNetworkOptions { listen, name: "node".into(), keys: KeySource::Fixed(keys()) };
     let mut gateway = PeerNetwork::bind(options).unwrap();
-    gateway.connector.versions = versions;
+    gateway.versions = versions;
     [CallKind::Raft, CallKind::BodyRead].into_iter().for_each(|kind| gateway.register(kind, Arc::new(Silent)));
     let (drain, watch) = drain::channel();
     let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());

@@ -7,7 +7,9 @@ use std::time::Duration;
 use http::Method;
 use slimfaas_ebpf::contract::Verdict;
 use slimfaas_model::stats::{METHODS, StatusCounts};
-use slimfaas_runtime::metrics::{BoundHistogram, Counter, Histogram, Instruments, KeyValue, Series, function_labels};
+use slimfaas_runtime::metrics::{
+    BoundHistogram, Counter, Histogram, InProgress, Instruments, KeyValue, Series, function_labels,
+};
 use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Function;
 
@@ -77,11 +79,15 @@ impl TrafficStats {
         let stats = Arc::new(Self::new(instruments));
         instruments
             .observe(Arc::clone(&stats))
-            .counter("http_requests_received_total", "Requests that have ended.", |it, to| it.report_requests(to))
-            .amount("http_requests_in_progress", "Requests that have begun and not ended.", |it, to| {
-                to.single(&it.in_progress)
+            .counter("http_requests_received_total", "Requests that have ended.", |it, series| {
+                it.report_requests(series)
             })
-            .amount("slimfaas_client_connections", "Open connections of clients.", |it, to| to.single(&it.connections));
+            .value("http_requests_in_progress", "Requests that have begun and not ended.", |it| {
+                it.in_progress.load(Ordering::Relaxed)
+            })
+            .value("slimfaas_client_connections", "Open connections of clients.", |it| {
+                it.connections.load(Ordering::Relaxed)
+            });
         stats
     }
 
@@ -140,7 +146,7 @@ impl TrafficStats {
     fn report_requests(&self, series: &Series<'_>) {
         for (method, counts) in METHODS.into_iter().chain(["OTHER"]).zip(&self.statuses) {
             for (code, count) in counts.occurred() {
-                series.labelled(&[KeyValue::new("code", code), KeyValue::new("method", method)], count);
+                series.observe(&[KeyValue::new("code", code), KeyValue::new("method", method)], count);
             }
         }
     }
@@ -196,20 +202,4 @@ impl TrafficStats {
 
 fn proof(is_kernel: bool) -> KeyValue {
     KeyValue::new("proof", if is_kernel { "kernel" } else { "address" })
-}
-
-/// A guard that counts towards a gauge until it is dropped.
-pub(crate) struct InProgress<'a>(&'a AtomicI64);
-
-impl<'a> InProgress<'a> {
-    pub(crate) fn count(gauge: &'a AtomicI64) -> Self {
-        gauge.fetch_add(1, Ordering::Relaxed);
-        Self(gauge)
-    }
-}
-
-impl Drop for InProgress<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }

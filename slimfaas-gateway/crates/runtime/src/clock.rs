@@ -45,11 +45,6 @@ pub fn unix_millis() -> u64 {
     u64::try_from(utc().timestamp_millis()).unwrap_or(0)
 }
 
-/// Returns the Unix time in nanoseconds, for telemetry.
-pub fn unix_nanos() -> u64 {
-    utc().timestamp_nanos_opt().and_then(|nanos| u64::try_from(nanos).ok()).unwrap_or(0)
-}
-
 /// A monotonic timestamp in milliseconds that fits an atomic. It can represent peer activity from before this process
 /// started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -81,20 +81,20 @@ impl Instruments {
         let label = move || [KeyValue::new("budget", budget)];
         self.observe(state)
             .gauge("slimfaas_budget_used", "Amount of the budget that clients hold.", move |state, series| {
-                series.labelled(&label(), state().used);
+                series.observe(&label(), state().used);
             })
             .gauge("slimfaas_budget_limit", "Size of the budget.", move |state, series| {
-                series.labelled(&label(), state().limit);
+                series.observe(&label(), state().limit);
             })
             .counter(
                 "slimfaas_budget_refused_total",
                 "Requests for more that were refused: the budget was exhausted, and the client held most of it.",
-                move |state, series| series.labelled(&label(), state().refused),
+                move |state, series| series.observe(&label(), state().refused),
             )
             .counter(
                 "slimfaas_budget_revoked_total",
                 "Grants revoked from the client that held most of the budget, in favor of another one.",
-                move |state, series| series.labelled(&label(), state().revoked),
+                move |state, series| series.observe(&label(), state().revoked),
             );
     }
 }
@@ -107,6 +107,23 @@ pub fn scope(name: &'static str) -> InstrumentationScope {
 /// Returns the labels that identify a function.
 pub fn function_labels(id: &FunctionId) -> [KeyValue; 2] {
     [KeyValue::new("function", Arc::clone(&id.name)), KeyValue::new("namespace", Arc::clone(&id.namespace))]
+}
+
+/// A guard that counts towards a gauge until it is dropped.
+pub struct InProgress<'a>(&'a AtomicI64);
+
+impl<'a> InProgress<'a> {
+    /// Increments `gauge`.
+    pub fn count(gauge: &'a AtomicI64) -> Self {
+        gauge.fetch_add(1, Ordering::Relaxed);
+        Self(gauge)
+    }
+}
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Declares observable instruments of one source.
@@ -137,6 +154,16 @@ impl<S: Send + Sync + 'static> Observed<'_, S> {
         self
     }
 
+    /// Declares a [`Self::counter`] without labels.
+    pub fn total<V: Measurement + 'static>(&self, name: &'static str, help: &'static str, read: fn(&S) -> V) -> &Self {
+        self.counter(name, help, move |source, series| series.observe(&[], read(source)))
+    }
+
+    /// Declares a [`Self::gauge`] without labels.
+    pub fn value<V: Measurement + 'static>(&self, name: &'static str, help: &'static str, read: fn(&S) -> V) -> &Self {
+        self.gauge(name, help, move |source, series| series.observe(&[], read(source)))
+    }
+
     fn callback(&self, read: impl Reader<S>) -> Callback {
         // The SDK collects on a thread of its own, and reads of the store need a runtime.
         let (source, runtime) = (Arc::clone(&self.source), Handle::try_current().ok());
@@ -156,13 +183,8 @@ impl<S, F: Fn(&S, &Series<'_>) + Send + Sync + 'static> Reader<S> for F {}
 pub struct Series<'a>(&'a dyn AsyncInstrument<f64>);
 
 impl Series<'_> {
-    /// Reports the only series.
-    pub fn single(&self, value: impl Measurement) {
-        self.labelled(&[], value);
-    }
-
     /// Reports the series with these labels.
-    pub fn labelled(&self, labels: &[KeyValue], value: impl Measurement) {
+    pub fn observe(&self, labels: &[KeyValue], value: impl Measurement) {
         if let Some(value) = value.measure() {
             self.0.observe(value, labels);
         }

@@ -4,6 +4,7 @@ pub mod client;
 pub mod connections;
 pub mod https;
 pub mod socket_options;
+pub mod status;
 pub mod upstream;
 
 use std::io;
@@ -144,6 +145,15 @@ pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket2::SockRef::from(&socket).set_priority(slimfaas_ebpf::contract::ANONYMOUS_PRIORITY)?;
     socket.connect(address).await
+}
+
+/// Listens on all addresses, with IPv6 if the machine supports it.
+///
+/// # Errors
+///
+/// Fails if the port cannot be bound.
+pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
+    TcpListener::from_std(listen(([0_u16; 8], port).into()).or_else(|_| listen(([0_u8; 4], port).into()))?)
 }
 
 /// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a packet with the FIN of

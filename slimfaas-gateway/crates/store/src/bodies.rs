@@ -39,8 +39,8 @@ use parking_lot::Mutex;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
-use slimfaas_model::stats::BodyState;
 use slimfaas_peer::{PeerClient, PeerService};
+use slimfaas_runtime::metrics::{Instruments, KeyValue};
 use slimfaas_runtime::workers;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -192,10 +192,32 @@ impl Bodies {
         }
     }
 
-    /// Returns the current counters for metrics.
-    pub fn state(&self) -> BodyState {
-        let (files, bytes) = self.0.dir.totals();
-        self.0.stats.state(files, bytes)
+    /// Declares the metrics of body files.
+    pub(crate) fn register(&self, instruments: &Instruments) {
+        instruments
+            .observe(Arc::clone(&self.0))
+            .value("slimfaas_bodies", "Body files of queued requests on this gateway.", |it| it.dir.totals().0)
+            .value("slimfaas_bodies_bytes", "Total size of the body files.", |it| it.dir.totals().1)
+            .value("slimfaas_bodies_missing", "Body files that this gateway lacks and fetches from peers.", |it| {
+                read(&it.stats.missing)
+            })
+            .total("slimfaas_bodies_uploaded_total", "Bodies from clients that were stored.", |it| {
+                read(&it.stats.stored)
+            })
+            .counter(
+                "slimfaas_bodies_refused_total",
+                "Bodies from clients that were not stored, by reason.",
+                |it, series| {
+                    for ((_, reason), count) in UploadFailure::ALL.into_iter().zip(&it.stats.failures) {
+                        series.observe(&[KeyValue::new("reason", reason)], count);
+                    }
+                },
+            )
+            .total("slimfaas_bodies_repaired_total", "Body files fetched from peers.", |it| read(&it.stats.repaired))
+            .total("slimfaas_bodies_damaged_total", "Corrupt body files, local or from peers.", |it| {
+                read(&it.stats.corrupt)
+            })
+            .total("slimfaas_bodies_swept_total", "Removed bodies of no queued request.", |it| read(&it.stats.swept));
     }
 }
 
@@ -338,21 +360,10 @@ impl BodyStats {
             add(&self.failures[at]);
         }
     }
+}
 
-    fn state(&self, files: u64, bytes: u64) -> BodyState {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let failures = UploadFailure::ALL.iter().zip(&self.failures);
-        BodyState {
-            files,
-            bytes,
-            missing: read(&self.missing),
-            stored: read(&self.stored),
-            refused: failures.map(|((_, name), count)| (*name, read(count))).collect(),
-            repaired: read(&self.repaired),
-            corrupt: read(&self.corrupt),
-            swept: read(&self.swept),
-        }
-    }
+fn read(count: &AtomicU64) -> u64 {
+    count.load(Ordering::Relaxed)
 }
 
 fn add(count: &AtomicU64) {

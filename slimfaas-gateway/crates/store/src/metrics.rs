@@ -1,4 +1,4 @@
-//! Metrics of Raft, the queues and the body files.
+//! Metrics of Raft and the queues.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,73 +9,66 @@ use slimfaas_runtime::metrics::{Instruments, KeyValue, Reader, Series, function_
 use crate::Store;
 use crate::bodies::Bodies;
 use crate::state::queue::function::FunctionQueue;
-use crate::status::ProblemKind;
+use crate::status::{MemberStatus, ProblemKind};
 
 /// Declares all metrics of a store.
 pub fn register(instruments: &Instruments, store: &Store, bodies: &Bodies) {
     register_raft(instruments, store);
     register_queues(&instruments.per_workload(), store);
-    register_bodies(instruments, bodies);
+    bodies.register(instruments);
 }
 
 fn register_raft(instruments: &Instruments, store: &Store) {
-    // Values that a closed store does not know have no series.
-    let open = |store: &Store| store.applied().borrow().is_some().then(|| store.status());
     instruments
         .observe(store.clone())
-        .gauge("slimfaas_store_leads", "1 if this gateway is the Raft leader.", |it, to| {
-            to.single(it.role().borrow().leads)
+        .value("slimfaas_store_leads", "1 if this gateway is the Raft leader.", |it| it.role().borrow().leads)
+        .value("slimfaas_store_term", "Raft's term.", |it| it.role().borrow().term)
+        .value("slimfaas_store_voters", "Raft voters.", |it| it.role().borrow().voters)
+        .value("slimfaas_store_votes", "1 if this gateway is a Raft voter, and so holds a copy of the store.", |it| {
+            it.role().borrow().votes
         })
-        .gauge("slimfaas_store_term", "Raft's term.", |it, to| to.single(it.role().borrow().term))
-        .gauge("slimfaas_store_voters", "Raft voters.", |it, to| to.single(it.role().borrow().voters))
-        .gauge(
-            "slimfaas_store_votes",
-            "1 if this gateway is a Raft voter, and so holds a copy of the store.",
-            |it, to| {
-                to.single(it.role().borrow().votes);
-            },
-        )
-        .gauge("slimfaas_store_log_index", "Last index of the local log.", |it, to| {
-            to.single(it.role().borrow().last_log)
-        })
-        .gauge("slimfaas_store_applied_index", "Last entry applied.", |it, to| {
-            to.single(it.role().borrow().last_applied)
-        })
+        .value("slimfaas_store_log_index", "Last index of the local log.", |it| it.role().borrow().last_log)
+        .value("slimfaas_store_applied_index", "Last entry applied.", |it| it.role().borrow().last_applied)
         .gauge(
             "slimfaas_store_lag_entries",
             "Log entries that a peer does not have yet, as seen by the leader.",
-            |it, to| {
-                it.lags().iter().for_each(|(node, lag)| to.labelled(&[KeyValue::new("node", Arc::clone(node))], *lag));
+            |it, series| {
+                it.lags()
+                    .iter()
+                    .for_each(|(node, lag)| series.observe(&[KeyValue::new("node", Arc::clone(node))], *lag));
             },
         )
-        .gauge(
+        .value(
             "slimfaas_store_clock_offset_seconds",
             "Offset of this gateway's wall clock from the log's time; far from 0, one of them is wrong.",
-            |it, to| to.single(it.clock_offset_secs()),
+            |it| it.clock_offset_secs(),
         )
-        .counter("slimfaas_store_commands_total", "Commands applied.", |it, to| to.single(&it.counters().commands))
-        .counter("slimfaas_store_syncs_total", "Syncs of the disk.", |it, to| to.single(&it.counters().syncs))
-        .counter("slimfaas_store_sync_seconds_total", "Time spent in syncs.", |it, to| {
-            to.single(Duration::from_nanos(it.counters().sync_nanos.load(Ordering::Relaxed)));
+        .total("slimfaas_store_commands_total", "Commands applied.", |it| {
+            it.counters().commands.load(Ordering::Relaxed)
         })
-        .gauge("slimfaas_store_problem", "1 while this gateway's store has the problem.", |it, to| {
+        .total("slimfaas_store_syncs_total", "Syncs of the disk.", |it| it.counters().syncs.load(Ordering::Relaxed))
+        .total("slimfaas_store_sync_seconds_total", "Time spent in syncs.", |it| {
+            Duration::from_nanos(it.counters().sync_nanos.load(Ordering::Relaxed))
+        })
+        .gauge("slimfaas_store_problem", "1 while this gateway's store has the problem.", |it, series| {
             let status = it.status();
             ProblemKind::ALL
                 .into_iter()
-                .for_each(|kind| to.labelled(&[KeyValue::new("kind", kind.as_str())], status.has(kind)));
+                .for_each(|kind| series.observe(&[KeyValue::new("kind", kind.as_str())], status.has(kind)));
         })
-        .gauge("slimfaas_store_version", "Cluster version of the store.", move |it, to| {
-            to.single(open(it).map(|status| status.version));
+        .value("slimfaas_store_version", "Cluster version of the store.", |it| open(it).map(|status| status.version))
+        .value("slimfaas_store_free_bytes", "Free space of the store's volume.", |it| it.status().free_bytes)
+        .value("slimfaas_store_queued_bytes", "Size of queued requests and dead letters.", |it| {
+            open(it).map(|status| status.request_bytes)
         })
-        .gauge("slimfaas_store_free_bytes", "Free space of the store's volume.", |it, to| {
-            to.single(it.status().free_bytes)
-        })
-        .gauge("slimfaas_store_queued_bytes", "Size of queued requests and dead letters.", move |it, to| {
-            to.single(open(it).map(|status| status.request_bytes));
-        })
-        .gauge("slimfaas_store_quota_bytes", "Limit of queued requests and dead letters.", move |it, to| {
-            to.single(open(it).map(|_| it.quota().total_bytes));
+        .value("slimfaas_store_quota_bytes", "Limit of queued requests and dead letters.", |it| {
+            open(it).map(|_| it.quota().total_bytes)
         });
+}
+
+/// Returns the status unless the store is closed, when its values are unknown.
+fn open(store: &Store) -> Option<MemberStatus> {
+    store.applied().borrow().is_some().then(|| store.status())
 }
 
 fn register_queues(instruments: &Instruments, store: &Store) {
@@ -121,7 +114,7 @@ fn register_queues(instruments: &Instruments, store: &Store) {
                 let now_ms = store.time_ms();
                 // A failure is reported by the store.
                 for (id, ms) in store.try_read(Store::all_oldest_ready_ms).unwrap_or_default() {
-                    series.labelled(&function_labels(&id), Duration::from_millis(now_ms.saturating_sub(ms)));
+                    series.observe(&function_labels(&id), Duration::from_millis(now_ms.saturating_sub(ms)));
                 }
             },
         );
@@ -131,50 +124,7 @@ fn register_queues(instruments: &Instruments, store: &Store) {
 fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
         for queue in store.queues().iter().filter(|queue| queue.totals.enqueued > 0 || queue.totals.refused > 0) {
-            series.labelled(&function_labels(&queue.id), read(queue));
+            series.observe(&function_labels(&queue.id), read(queue));
         }
     }
-}
-
-fn register_bodies(instruments: &Instruments, bodies: &Bodies) {
-    instruments
-        .observe(bodies.clone())
-        .gauge("slimfaas_bodies", "Body files of queued requests on this gateway.", |it, to| {
-            to.single(it.state().files)
-        })
-        .gauge("slimfaas_bodies_bytes", "Total size of the body files.", |it, to| to.single(it.state().bytes))
-        .gauge("slimfaas_bodies_missing", "Body files that this gateway lacks and fetches from peers.", |it, to| {
-            to.single(it.state().missing);
-        })
-        .counter(
-            "slimfaas_bodies_uploaded_total",
-            "Bodies that clients sent to this gateway and that were stored.",
-            |it, to| {
-                to.single(it.state().stored);
-            },
-        )
-        .counter(
-            "slimfaas_bodies_refused_total",
-            "Bodies that clients sent to this gateway and that were not stored, by reason.",
-            |it, to| {
-                it.state().refused.into_iter().for_each(|(why, n)| to.labelled(&[KeyValue::new("reason", why)], n))
-            },
-        )
-        .counter("slimfaas_bodies_repaired_total", "Body files that this gateway fetched from peers.", |it, to| {
-            to.single(it.state().repaired);
-        })
-        .counter(
-            "slimfaas_bodies_damaged_total",
-            "Corrupt body files, found locally or received from peers.",
-            |it, to| {
-                to.single(it.state().corrupt);
-            },
-        )
-        .counter(
-            "slimfaas_bodies_swept_total",
-            "Bodies that belonged to no queued request any more and were removed.",
-            |it, to| {
-                to.single(it.state().swept);
-            },
-        );
 }

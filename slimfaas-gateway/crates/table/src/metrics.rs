@@ -14,10 +14,10 @@ use crate::view::Function;
 
 /// Declares the metrics of calls, replicas and scaling triggers.
 pub fn register(instruments: &Instruments, table: &Arc<Table>) {
-    instruments.observe(Arc::clone(table)).gauge(
+    instruments.observe(Arc::clone(table)).value(
         "slimfaas_functions",
         "Functions in the cluster. Other metrics have series only for those that were used since the start.",
-        |table, series| series.single(table.view().iter().count()),
+        |table| table.view().iter().count(),
     );
     let instruments = instruments.per_workload();
     instruments
@@ -94,10 +94,10 @@ fn register_scaling(instruments: &Instruments, table: &Arc<Table>) {
 
 /// Declares the gauges of in-kernel enforcement; call it if the cluster can have node agents.
 pub fn register_identity(instruments: &Instruments, table: &Arc<Table>) {
-    instruments.observe(Arc::clone(table)).gauge(
+    instruments.observe(Arc::clone(table)).value(
         "slimfaas_caller_kernel",
         "1 if the kernel identifies callers; 0 if this node has no agent and they are identified by address.",
-        |table, series| series.single(table.agents.kernel_identifies_callers() == Some(true)),
+        |table| table.agents.kernel_identifies_callers() == Some(true),
     );
     instruments.per_workload().observe(Arc::clone(table)).amount(
         "slimfaas_function_unprotected",
@@ -111,7 +111,7 @@ fn each<V: Measurement>(read: impl Fn(&Function) -> Option<V> + Send + Sync + 's
     move |table: &Arc<Table>, series: &Series<'_>| {
         for function in table.view().iter() {
             if let Some(value) = read(function) {
-                series.labelled(&function_labels(&function.id), value);
+                series.observe(&function_labels(&function.id), value);
             }
         }
     }
@@ -126,7 +126,7 @@ fn each_trigger<V: Measurement + 'static>(read: fn(&TriggerStatus) -> V) -> impl
         for function in table.view().iter() {
             for trigger in &function.live.triggers.lock().triggers {
                 let [name, namespace] = function_labels(&function.id);
-                series.labelled(&[name, KeyValue::new("metric", trigger.name.to_string()), namespace], read(trigger));
+                series.observe(&[name, KeyValue::new("metric", trigger.name.to_string()), namespace], read(trigger));
             }
         }
     }
@@ -136,7 +136,7 @@ fn requests(table: &Arc<Table>, series: &Series<'_>) {
     for function in table.view().iter().filter(|function| function.live.was_used()) {
         for (code, count) in function.live.statuses.occurred() {
             let [name, namespace] = function_labels(&function.id);
-            series.labelled(&[KeyValue::new("code", code), name, namespace], count);
+            series.observe(&[KeyValue::new("code", code), name, namespace], count);
         }
     }
 }
@@ -146,7 +146,7 @@ fn scale_decisions(table: &Arc<Table>, series: &Series<'_>) {
         for (&(direction, reason), &count) in &*function.live.scale_decisions.lock() {
             let [name, namespace] = function_labels(&function.id);
             let labels = [KeyValue::new("direction", direction), name, namespace, KeyValue::new("reason", reason)];
-            series.labelled(&labels, count);
+            series.observe(&labels, count);
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use opentelemetry_appender_tracing::layer::OpenTelemetryTracingBridge;
 use opentelemetry_sdk::logs::{SdkLogger, SdkLoggerProvider};
 use slimfaas_config::{Config, Log, LogFormat};
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt};
@@ -19,13 +20,8 @@ pub(crate) static EXPORTED: OnceLock<(SdkLoggerProvider, Arc<Export>)> = OnceLoc
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The filter cannot be parsed.
-    #[error("bad log filter {filter:?}: {reason} (an example of a good one: info,access=debug)")]
-    Filter {
-        /// The configured filter.
-        filter: String,
-        /// The parser's message.
-        reason: String,
-    },
+    #[error("bad log filter {0:?}: {1} (an example of a good one: info,access=debug)")]
+    Filter(String, ParseError),
     /// The exporter cannot be set up.
     #[error(transparent)]
     Target(#[from] TargetError),
@@ -56,9 +52,8 @@ fn install(
     log: &Log,
     bridge: Option<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>>,
 ) -> Result<(), LogError> {
-    let filter = EnvFilter::builder()
-        .parse(&log.filter)
-        .map_err(|error| LogError::Filter { filter: log.filter.clone(), reason: error.to_string() })?;
+    let filter =
+        EnvFilter::builder().parse(&log.filter).map_err(|error| LogError::Filter(log.filter.clone(), error))?;
     let base = tracing_subscriber::registry().with(filter).with(bridge);
     let lines = fmt::layer().with_writer(std::io::stderr);
     match log.format {

@@ -108,7 +108,7 @@ pub(crate) fn register(instruments: &Instruments, exports: Vec<Arc<Export>>) {
         .counter(
             "slimfaas_telemetry_exported_total",
             "Spans, data points of metrics and log lines that the collector accepted.",
-            move |exports, series| exports.iter().for_each(|it| series.labelled(&[signal(it)], &it.exported)),
+            move |exports, series| exports.iter().for_each(|it| series.observe(&[signal(it)], &it.exported)),
         )
         .counter(
             "slimfaas_telemetry_dropped_total",
@@ -118,7 +118,7 @@ pub(crate) fn register(instruments: &Instruments, exports: Vec<Arc<Export>>) {
                     let lost =
                         [("overload", &it.overload), ("unreachable", &it.unreachable), ("rejected", &it.rejected)];
                     for (reason, count) in lost {
-                        series.labelled(&[KeyValue::new("reason", reason), signal(it)], count);
+                        series.observe(&[KeyValue::new("reason", reason), signal(it)], count);
                     }
                 }
             },

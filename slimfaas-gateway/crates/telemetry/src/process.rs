@@ -1,33 +1,28 @@
 //! The process metrics of Prometheus' client libraries. They come from `/proc`, and have no series on other systems.
 
+use std::fs::read_dir;
+
 use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 use slimfaas_runtime::clock;
-use slimfaas_runtime::metrics::{Instruments, Reader, Series};
+use slimfaas_runtime::metrics::Instruments;
 
 pub(crate) fn register(instruments: &Instruments) {
-    let started = clock::unix_millis() as f64 / 1000.0;
     instruments
-        .observe(())
-        .counter(
-            "process_cpu_seconds_total",
-            "User and system CPU time.",
-            stat(|stat| (stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64),
-        )
-        .gauge("process_resident_memory_bytes", "Resident memory.", stat(|stat| stat.rss as f64 * page_size() as f64))
-        .gauge("process_virtual_memory_bytes", "Virtual memory.", stat(|stat| stat.vsize as f64))
-        .gauge("process_threads", "Threads.", stat(|stat| stat.num_threads as f64))
-        .gauge("process_open_fds", "Open file descriptors.", |(), series| {
-            series.single(std::fs::read_dir("/proc/self/fd").ok().map(Iterator::count));
+        .observe(clock::unix_millis())
+        .total("process_cpu_seconds_total", "User and system CPU time.", |_| {
+            stat().map(|stat| (stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
         })
-        .gauge("process_max_fds", "Limit of open file descriptors.", |(), series| {
-            series.single(getrlimit(Resource::Nofile).current);
-        })
-        .gauge("process_start_time_seconds", "Unix time of the start.", move |(), series| series.single(started));
+        .value("process_resident_memory_bytes", "Resident memory.", |_| stat().map(|it| it.rss * page_size() as u64))
+        .value("process_virtual_memory_bytes", "Virtual memory.", |_| stat().map(|it| it.vsize))
+        .value("process_threads", "Threads.", |_| stat().map(|it| it.num_threads))
+        .value("process_open_fds", "Open file descriptors.", |_| read_dir("/proc/self/fd").ok().map(Iterator::count))
+        .value("process_max_fds", "Limit of open file descriptors.", |_| getrlimit(Resource::Nofile).current)
+        .value("process_start_time_seconds", "Unix time of the start.", |started_ms| *started_ms as f64 / 1000.0);
 }
 
-fn stat(read: fn(Stat) -> f64) -> impl Reader<()> {
-    move |(): &(), series: &Series<'_>| series.single(Stat::from_file("/proc/self/stat").ok().map(read))
+fn stat() -> Option<Stat> {
+    Stat::from_file("/proc/self/stat").ok()
 }

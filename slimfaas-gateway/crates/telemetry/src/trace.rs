@@ -8,6 +8,7 @@ use opentelemetry::trace::{SpanContext, SpanKind, TraceContextExt as _, TraceFla
 pub use opentelemetry::trace::{SpanId, TraceId};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler as SdkSampler, SamplingDecision, ShouldSample as _};
+use slimfaas_config::otlp::TraceSampler;
 use slimfaas_runtime::clock::Tick;
 
 /// New traces that are recorded in any case, per second.
@@ -105,14 +106,13 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Follows callers, and records new traces up to a rate.
-    pub(crate) fn limited() -> Self {
-        Self { ratio: RATIO_BEYOND, follows_caller: true, new: Some(PerSecond::default()) }
-    }
-
-    /// Records this share of all traces, or only of those that the caller has not decided on.
-    pub(crate) fn ratio(ratio: f64, follows_caller: bool) -> Self {
-        Self { ratio, follows_caller, new: None }
+    pub(crate) fn new(policy: TraceSampler) -> Self {
+        match policy {
+            TraceSampler::Limited => {
+                Self { ratio: RATIO_BEYOND, follows_caller: true, new: Some(PerSecond::default()) }
+            }
+            TraceSampler::Ratio { ratio, follows_caller } => Self { ratio, follows_caller, new: None },
+        }
     }
 
     /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a known workload: an
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn follows_callers_and_limits_those_from_outside() {
-        let (sampler, now) = (Sampler::limited(), Tick(5000));
+        let (sampler, now) = (Sampler::new(TraceSampler::Limited), Tick(5000));
         // Not among the recorded share.
         let trace = id(u128::MAX);
         assert!(!sampler.decide(trace, Some((false, true)), now));
@@ -211,8 +211,11 @@ mod tests {
             (1.0, true, 1, Some(false), false),
             (0.0, true, 1, Some(true), true),
         ] {
-            let decided =
-                Sampler::ratio(ratio, follows).decide(id(low.into()), caller.map(|flag| (flag, false)), Tick(1));
+            let decided = Sampler::new(TraceSampler::Ratio { ratio, follows_caller: follows }).decide(
+                id(low.into()),
+                caller.map(|flag| (flag, false)),
+                Tick(1),
+            );
             assert_eq!(decided, expected, "{ratio} {follows} {low:x} {caller:?}");
         }
     }

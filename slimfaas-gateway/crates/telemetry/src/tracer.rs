@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
-use slimfaas_config::otlp::{Otlp, TraceSampler};
+use slimfaas_config::otlp::Otlp;
 use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Instant, Tick};
@@ -52,8 +52,7 @@ pub struct RequestTrace {
     cold_start: Option<(Instant, Phases)>,
     /// Time at which a replica was ready for the next attempt.
     ready: Instant,
-    first_attempt: Option<Attempt>,
-    further_attempts: Vec<Attempt>,
+    attempts: Vec<Attempt>,
     sent: Option<Box<SentMessage>>,
 }
 
@@ -130,11 +129,7 @@ pub struct Message {
 impl Tracer {
     /// Creates a tracer that passes the spans of recorded traces to `export`, which must not block.
     pub fn new(options: &Otlp, export: impl Fn(SpanData) + Send + Sync + 'static) -> Self {
-        let sampler = match options.sampler {
-            TraceSampler::Limited => Sampler::limited(),
-            TraceSampler::Ratio { ratio, follows_caller } => Sampler::ratio(ratio, follows_caller),
-        };
-        let excluded_paths = options.excluded_paths.clone();
+        let (sampler, excluded_paths) = (Sampler::new(options.sampler), options.excluded_paths.clone());
         Self { sampler, late: PerSecond::default(), excluded_paths, export: Box::new(export) }
     }
 
@@ -164,8 +159,7 @@ impl Tracer {
             started,
             cold_start: None,
             ready: started,
-            first_attempt: None,
-            further_attempts: Vec::new(),
+            attempts: Vec::new(),
             sent: None,
         }))
     }
@@ -263,18 +257,15 @@ impl RequestTrace {
         let (span, started) = (new_span(), clock::now());
         let queued = was_queued.then_some(self.ready);
         let attempt = Attempt { span, replica, queued, started, answered: None };
-        if self.first_attempt.is_none() {
-            self.first_attempt = Some(attempt);
-        } else if self.further_attempts.len() < ATTEMPTS_MAX - 1 {
-            self.further_attempts.push(attempt);
+        if self.attempts.len() < ATTEMPTS_MAX {
+            self.attempts.push(attempt);
         }
         self.header(span)
     }
 
     /// Records the result of the current attempt.
     pub fn end_attempt(&mut self, result: AttemptResult) {
-        let last = self.further_attempts.last_mut().or(self.first_attempt.as_mut());
-        if let Some(attempt) = last.filter(|attempt| attempt.answered.is_none()) {
+        if let Some(attempt) = self.attempts.last_mut().filter(|attempt| attempt.answered.is_none()) {
             attempt.answered = Some((clock::now(), result));
         }
     }

@@ -102,14 +102,8 @@ impl KernelError {
 
 /// The underlying system call's error.
 fn os_error(error: &(dyn Error + 'static)) -> Option<i32> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(code) = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {
-            return Some(code);
-        }
-        next = error.source();
-    }
-    None
+    let mut causes = std::iter::successors(Some(error), |error| Error::source(*error));
+    causes.find_map(|error| error.downcast_ref::<io::Error>()?.raw_os_error())
 }
 
 fn hint(error: &(dyn Error + 'static)) -> &'static str {

@@ -102,9 +102,14 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         value: Integer(1..=DAY_MS, |draft, ms| draft.config.otlp.span_delay = Duration::from_millis(ms)),
     },
     EnvOption {
-        names: &["OTEL_EXPORTER_OTLP_COMPRESSION"],
+        names: &[
+            "OTEL_EXPORTER_OTLP_COMPRESSION",
+            "OTEL_EXPORTER_OTLP_TRACES_COMPRESSION",
+            "OTEL_EXPORTER_OTLP_METRICS_COMPRESSION",
+            "OTEL_EXPORTER_OTLP_LOGS_COMPRESSION",
+        ],
         default: "",
-        doc: "`gzip` compresses exports.",
+        doc: "`gzip` compresses the exports of all signals, or of one.",
         // The exporter reads it from the environment itself.
         value: Text("`gzip`, `none`", |_, text| {
             if matches!(text, "gzip" | "none") { Ok(()) } else { Err("allowed: `gzip`, `none`".to_owned()) }

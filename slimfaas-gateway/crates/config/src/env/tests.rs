@@ -131,6 +131,7 @@ fn the_defaults() {
         otlp: Otlp {
             service_name: "slimfaas".into(),
             metric_interval: Duration::from_secs(60),
+            span_delay: Duration::from_secs(1),
             excluded_paths: ["/agent/", "/health", "/metrics", "/ready", "/status-function", "/wake-function"]
                 .map(Into::into)
                 .into(),
@@ -238,6 +239,7 @@ fn every_field_has_an_option() {
         otlp: Otlp {
             service_name: "x".into(),
             metric_interval: second,
+            span_delay: 2 * second,
             sampler: TraceSampler::Ratio { ratio: 1.0, follows_caller: true },
             excluded_paths: vec!["/x".into()],
             // Nothing by default.

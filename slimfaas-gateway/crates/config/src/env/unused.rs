@@ -83,12 +83,7 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimFaas__KubernetesWatch__WatchTimeoutSeconds SlimFaas__KubernetesWatch__ReconnectMaxDelayMilliseconds \
             SlimFaas__KubernetesWatch__ReconnectInitialDelayMilliseconds",
     },
-    UnusedOptions {
-        why: "telemetry is exported over OTLP only, without compression",
-        names: "OpenTelemetry__EnableConsoleExporter OTEL_EXPORTER_OTLP_COMPRESSION \
-            OTEL_EXPORTER_OTLP_TRACES_COMPRESSION OTEL_EXPORTER_OTLP_METRICS_COMPRESSION \
-            OTEL_EXPORTER_OTLP_LOGS_COMPRESSION",
-    },
+    UnusedOptions { why: "telemetry is exported over OTLP only", names: "OpenTelemetry__EnableConsoleExporter" },
     UnusedOptions {
         why: "changes are watched instead of polled",
         names: "Workers__QueuesDelayMilliseconds SLIM_WORKER_DELAY_MILLISECONDS Workers__DelayMilliseconds \

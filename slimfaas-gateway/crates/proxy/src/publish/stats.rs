@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 use slimfaas_runtime::metrics::{Counter, Histogram, Instruments, KeyValue};
@@ -90,11 +90,11 @@ impl EventStats {
         });
         instruments
             .observe(Arc::clone(&stats))
-            .amount("slimfaas_events_in_progress", "Events that are being delivered.", |it, to| {
-                to.single(&it.publishing)
+            .value("slimfaas_events_in_progress", "Events that are being delivered.", |it| {
+                it.publishing.load(Ordering::Relaxed)
             })
-            .amount("slimfaas_event_deliveries_in_progress", "Deliveries of events that have not ended.", |it, to| {
-                to.single(&it.delivering);
+            .value("slimfaas_event_deliveries_in_progress", "Deliveries of events that have not ended.", |it| {
+                it.delivering.load(Ordering::Relaxed)
             });
         stats
     }

@@ -59,7 +59,9 @@ pub(super) fn tls(roots: TrustRoots<'_>, is_http2: bool) -> Result<ClientConfig,
     let builder = builder.expect("the provider has the default versions");
     let builder = match roots {
         TrustRoots::System => builder.with_native_roots().map_err(TrustRootsError::System)?,
-        TrustRoots::File(file) => builder.with_root_certificates(read(file).map_err(TrustRootsError::File)?),
+        TrustRoots::File(file) => builder.with_root_certificates(
+            read(file).map_err(|reason| TrustRootsError::File(format!("{}: {reason}", file.display())))?,
+        ),
         TrustRoots::None => builder.with_root_certificates(RootCertStore::empty()),
         TrustRoots::Any => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
     };

@@ -26,22 +26,9 @@ pub(super) const NO_DEADLINE: Duration = Duration::from_secs(u32::MAX as u64);
 /// The reason why an exporter cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
-    /// The configured CA certificate file is unreadable or invalid.
-    #[error("cannot read certificates from {file}: {reason}")]
-    Certificate {
-        /// Path of the file.
-        file: String,
-        /// Description of the failure.
-        reason: String,
-    },
-    /// The system has no CA certificates.
-    #[error("found no CA certificates for {url}: {source} (set OTEL_EXPORTER_OTLP_CERTIFICATE)")]
-    NoAuthorities {
-        /// URL of the collector.
-        url: http::Uri,
-        /// The underlying error.
-        source: std::io::Error,
-    },
+    /// The CA certificates cannot be loaded.
+    #[error("cannot load the CA certificates for {0}: {1}; check OTEL_EXPORTER_OTLP_CERTIFICATE")]
+    Certificates(http::Uri, #[source] TrustRootsError),
     /// The exporter rejects its options.
     #[error("cannot set up the OTLP exporter: {0}")]
     Exporter(#[from] ExporterBuildError),
@@ -126,10 +113,5 @@ fn connector(target: &OtlpTarget, is_grpc: bool) -> Result<Connector, TargetErro
         None if target.url.scheme_str() == Some("https") => TrustRoots::System,
         None => TrustRoots::None,
     };
-    https::connector(authorities, is_grpc).map_err(|error| match (error, &target.certificate) {
-        (TrustRootsError::System(source), _) => TargetError::NoAuthorities { url: target.url.clone(), source },
-        (TrustRootsError::File(reason), file) => {
-            TargetError::Certificate { file: file.clone().unwrap_or_default().display().to_string(), reason }
-        }
-    })
+    https::connector(authorities, is_grpc).map_err(|error| TargetError::Certificates(target.url.clone(), error))
 }

@@ -56,7 +56,7 @@ impl RequestSpans<'_> {
         if let Some((ready, phases)) = &trace.cold_start {
             self.wake(*ready, phases);
         }
-        for (index, attempt) in trace.first_attempt.iter().chain(&trace.further_attempts).enumerate() {
+        for (index, attempt) in trace.attempts.iter().enumerate() {
             if let Some(queued) = attempt.queued {
                 self.step("wait for slot", trace.context.span, queued, attempt.started);
             }
@@ -114,7 +114,7 @@ impl RequestSpans<'_> {
         let answered = attempt.answered.map(|(at, _)| self.time(at));
         let result = attempt.answered.map_or(AttemptResult::Failed("cancelled"), |(_, result)| result);
         // The body of the last response is part of the attempt.
-        let is_relayed = index == self.trace.further_attempts.len() && matches!(result, AttemptResult::Status(_));
+        let is_relayed = index + 1 == self.trace.attempts.len() && matches!(result, AttemptResult::Status(_));
         let times = (self.time(attempt.started), answered.filter(|_| !is_relayed).unwrap_or(self.end.1));
         let mut span =
             Span::new(method, SpanKind::Client, TraceContext { span: attempt.span, ..own }, Some(own.span), times);

@@ -1,4 +1,5 @@
 use parking_lot::Mutex;
+use slimfaas_config::otlp::TraceSampler;
 
 use super::*;
 

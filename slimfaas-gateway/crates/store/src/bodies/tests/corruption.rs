@@ -66,7 +66,7 @@ async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
     cluster.start("c").await;
     let store = cluster.nodes["c"].store.clone();
     let is_catching_up = || store.status().has(ProblemKind::CatchingUp);
-    let has_compared = || cluster.bodies("c").state().missing == 2;
+    let has_compared = || cluster.bodies("c").count(|stats| &stats.missing) == 2;
     until("c stores while it catches up", || has_compared() && is_catching_up() && store.status().can_store()).await;
     assert_eq!(store.check_accepting(), Ok(()));
     cluster.start("b").await;
@@ -80,13 +80,12 @@ async fn detects_and_repairs_one_flipped_bit() {
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     cluster.until_files("b", &[id(1).to_string()]).await;
     // A node that lagged during the upload has fetched the body once already.
-    let repaired = cluster.bodies("b").state().repaired;
+    let repaired = cluster.bodies("b").count(|stats| &stats.repaired);
     flip_a_bit(&cluster, "b");
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     assert_eq!(cluster.files("b"), [id(1).to_string(), format!("{}.damaged", id(1))]);
-    let state = cluster.bodies("b").state();
-    assert_eq!(state.corrupt, 1);
-    assert!(state.repaired > repaired);
+    assert_eq!(cluster.bodies("b").count(|stats| &stats.corrupt), 1);
+    assert!(cluster.bodies("b").count(|stats| &stats.repaired) > repaired);
 }
 
 #[tokio::test]
@@ -100,7 +99,10 @@ async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
     flip_a_bit(&cluster, "b");
     std::fs::remove_file(cluster.path("c", id(1))).unwrap();
     assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
-    assert_eq!((cluster.bodies("c").state().corrupt, cluster.bodies("b").state().corrupt), (1, 1));
+    assert_eq!(
+        (cluster.bodies("c").count(|stats| &stats.corrupt), cluster.bodies("b").count(|stats| &stats.corrupt)),
+        (1, 1)
+    );
     let repaired = || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
     until("the corrupt copy is replaced", repaired).await;
 }

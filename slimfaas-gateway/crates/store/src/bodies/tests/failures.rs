@@ -29,7 +29,7 @@ async fn stores_nothing_without_a_majority() {
     let refused = upload(cluster.bodies("a"), id(1), &content(1)).await.err();
     assert_eq!(refused, Some(UploadError::NoMajority));
     cluster.until_files("a", &[]).await;
-    assert!(cluster.bodies("a").state().refused.contains(&("not-stored", 1)));
+    assert_eq!(cluster.bodies("a").failures("not-stored"), 1);
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn limits_the_number_of_uploads() {
         begun.push(bodies.upload(id(u8::try_from(number).unwrap()), None).await.unwrap());
     }
     assert_eq!(bodies.upload(id(100), None).await.err(), Some(UploadError::Busy));
-    assert!(bodies.state().refused.contains(&("busy", 1)));
+    assert_eq!(bodies.failures("busy"), 1);
     begun.pop();
     until("the dropped upload releases its permit", || bodies.0.permits.available_permits() == 1).await;
     assert!(bodies.upload(id(100), None).await.is_ok());

@@ -32,7 +32,7 @@ async fn a_body_is_on_every_node_until_its_request_is_done() {
     cluster.nodes[&name].complete(id(1), delivery.assignment.attempt).await;
     for name in names {
         cluster.until_files(name, &[]).await;
-        until("it is no longer counted", || cluster.bodies(name).state().bytes == 0).await;
+        until("it is no longer counted", || cluster.bodies(name).totals().1 == 0).await;
     }
 }
 
@@ -55,10 +55,9 @@ async fn a_single_node_stores_and_reads_bodies() {
     let bytes = content(1);
     let file = cluster.enqueue("a", id(1), &bytes).await;
     assert!(cluster.read("a", id(1), file).await.unwrap() == bytes);
-    let state = cluster.bodies("a").state();
-    assert_eq!((state.files, state.bytes), (1, BYTES as u64));
+    assert_eq!(cluster.bodies("a").totals(), (1, BYTES as u64));
     // Counted by another task.
-    until("it is counted", || cluster.bodies("a").state().stored == 1).await;
+    until("it is counted", || cluster.bodies("a").count(|stats| &stats.stored) == 1).await;
 }
 
 #[tokio::test]
@@ -84,7 +83,7 @@ async fn removes_abandoned_uploads() {
     for name in ["a", "b", "c"] {
         cluster.until_files(name, &[]).await;
     }
-    assert!(cluster.bodies("a").state().refused.contains(&("abandoned", 1)));
+    assert_eq!(cluster.bodies("a").failures("abandoned"), 1);
 
     // Complete, but rejected by the log.
     let stored = upload(cluster.bodies("a"), id(2), &content(2)).await.unwrap();
@@ -104,7 +103,7 @@ async fn a_new_node_fetches_existing_bodies() {
     cluster.repair("b");
     cluster.until_files("b", &[id(1).to_string()]).await;
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
-    until("it is counted", || cluster.bodies("b").state().repaired == 1).await;
+    until("it is counted", || cluster.bodies("b").count(|stats| &stats.repaired) == 1).await;
 }
 
 #[tokio::test]
@@ -134,6 +133,6 @@ async fn sweeps_bodies_without_a_request() {
     assert_eq!(cluster.nodes["b"].propose(enqueue(id(3), late)).await, Reply::Done);
     maintenance::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
     assert_eq!(cluster.files("a"), [id(1).to_string(), id(3).to_string()]);
-    assert_eq!(cluster.bodies("a").state().swept, 1);
+    assert_eq!(cluster.bodies("a").count(|stats| &stats.swept), 1);
     assert!(cluster.read("a", id(1), named).await.is_ok());
 }

@@ -52,10 +52,10 @@ async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
     cluster.enqueue("a", id(3), b"replaced by the restore").await;
     let before = node.store.status();
     restore(&admin, backup, true).await.unwrap();
-    let (after, counted) = (node.store.status(), node.bodies.state());
+    let (after, counted) = (node.store.status(), node.bodies.totals());
     assert!(after.node != before.node && after.cluster != before.cluster);
     assert_eq!((after.replaces, after.requests), (vec![before.cluster], 1));
-    assert_eq!((cluster.files("a"), counted.files, counted.bytes), (vec![id(1).to_string()], 1, BYTES as u64));
+    assert_eq!((cluster.files("a"), counted.0, counted.1), (vec![id(1).to_string()], 1, BYTES as u64));
     assert!(cluster.read("a", id(1), file).await.unwrap() == content(1));
 }
 

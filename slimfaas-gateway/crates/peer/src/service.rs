@@ -109,13 +109,6 @@ pub enum CallError {
     Failed(ServiceError),
 }
 
-impl CallError {
-    /// Returns whether a retry cannot process the request twice.
-    pub fn is_repeatable(&self) -> bool {
-        matches!(self, Self::NotDone(_))
-    }
-}
-
 /// The reason why a request reached no service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotDone {

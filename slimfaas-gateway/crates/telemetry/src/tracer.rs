@@ -178,7 +178,8 @@ impl Tracer {
     /// returns the caller's name.
     pub fn end(&self, trace: &RequestTrace, summary: &RequestSummary<'_>, caller: impl FnOnce() -> Option<String>) {
         if self.is_recorded(&trace.context, summary.is_failure || trace.cold_start.is_some()) {
-            RequestSpans { trace, summary, end: (clock::now(), now()), export: &*self.export }.build(caller());
+            RequestSpans { trace, summary, end: (clock::now(), clock::utc().into()), export: &*self.export }
+                .build(caller());
         }
     }
 
@@ -201,7 +202,7 @@ impl Tracer {
     /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after a failure.
     pub fn end_delivery(&self, trace: &DeliveryTrace, result: AttemptResult) {
         if self.is_recorded(&trace.context, result.is_failure()) {
-            let end = now();
+            let end = SystemTime::from(clock::utc());
             (self.export)(delivery_span(trace, (end - trace.started.elapsed(), end), result));
         }
     }
@@ -321,10 +322,6 @@ fn header(context: &TraceContext) -> HeaderValue {
 /// The context in the header `traceparent`.
 pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
     headers.get(TRACEPARENT).and_then(|header| TraceContext::parse(header.as_bytes()))
-}
-
-fn now() -> SystemTime {
-    clock::utc().into()
 }
 
 fn new_trace() -> TraceId {

@@ -97,7 +97,10 @@ async fn rotates_keys_without_downtime() {
     std::fs::write(&files[0], &old).unwrap();
     let [one, two] = [from_file("one", &files[0]), from_file("two", &files[1])];
     for (from, to) in [(&one, &two), (&two, &one)] {
-        assert!(call(from, to).await.is_err_and(|error| error.is_repeatable()), "one of them has no key yet");
+        assert!(
+            call(from, to).await.is_err_and(|error| matches!(error, CallError::NotDone(_))),
+            "one of them has no key yet"
+        );
     }
     std::fs::write(&files[1], &old).unwrap();
     let end = soon();
@@ -115,7 +118,7 @@ async fn rotates_keys_without_downtime() {
         check_calls_across_a_reload(&one, &two, &format!("file {file} is {text}")).await;
     }
     let late = echo("late", &old);
-    assert!(call(&late, &one).await.is_err_and(|error| error.is_repeatable()));
+    assert!(call(&late, &one).await.is_err_and(|error| matches!(error, CallError::NotDone(_))));
     // An invalid file does not replace the last keys.
     std::fs::write(&files[0], "short").unwrap();
     check_calls_across_a_reload(&one, &two, "file 0 is invalid").await;

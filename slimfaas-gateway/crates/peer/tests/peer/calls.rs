@@ -178,7 +178,7 @@ async fn times_out_a_hanging_handshake() {
     assert_eq!(&*why, "handshake timed out");
     let short =
         one.client.call(address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(1500)).await;
-    assert!(short.is_err_and(|error| error.is_repeatable()));
+    assert!(short.is_err_and(|error| matches!(error, CallError::NotDone(_))));
 }
 
 /// Blocks every call until it is released.
@@ -254,7 +254,7 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
         assert!(clock::now() < end, "the draining peer still accepts calls");
     }
     let refused = one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await;
-    assert!(refused.is_err_and(|error| error.is_repeatable()));
+    assert!(refused.is_err_and(|error| matches!(error, CallError::NotDone(_))));
     gate.open.notify_waiters();
     assert_eq!(calls.join_next().await.expect("a call").expect("does not panic"), Ok(Bytes::new()));
     let forced = ends.join_next().await.expect("a drain").expect("does not panic");

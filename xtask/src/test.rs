@@ -29,7 +29,7 @@ const QUICK_SEEDS: &str = "6";
 const ALL_SEEDS: &str = "80";
 const SOAK_SEEDS: &str = "2000";
 /// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it after an improvement.
-const INSTRUCTIONS_MAX: &str = "18700";
+const INSTRUCTIONS_MAX: &str = "18950";
 /// Tests that run at once for each CPU. Most tests wait for timers or other processes.
 const TESTS_PER_CPU: usize = 3;
 

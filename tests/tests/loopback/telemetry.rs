@@ -284,6 +284,27 @@ fn metrics_and_logs_arrive_as_they_are_shown_here() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn spans_outlive_a_lost_grpc_connection() -> Result<()> {
+    if !is_installed("spans_outlive_a_lost_grpc_connection") {
+        return Ok(());
+    }
+    let mut collector = Collector::start()?;
+    collector.stop();
+    let proxy = std::net::TcpListener::bind(collector.grpc)?;
+    let backend = Backend::start(|_| ok("done"))?;
+    let gateway = Fixed::at(backend.address)
+        .set("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("http://{}", collector.grpc))
+        .set("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
+        .start()?;
+    send(&gateway, "GET", "/function/f/", 'a')?;
+    // As a TCP proxy without a backend does.
+    std::io::Read::read_exact(&mut proxy.accept()?.0, &mut [0])?;
+    drop(proxy);
+    collector.restart()?;
+    trace(&collector, 'a', 2).map(drop)
+}
+
 /// Environment variable with the minimum duration of the collector's outage, in seconds.
 const OUTAGE: &str = "SLIMFAAS_COLLECTOR_OUTAGE";
 

@@ -20,7 +20,7 @@ use opentelemetry_sdk::metrics::exporter::PushMetricExporter;
 use opentelemetry_sdk::metrics::{PeriodicReader, Temporality};
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _};
 use parking_lot::Mutex;
-use slimfaas_config::otlp::OtlpTarget;
+use slimfaas_config::otlp::{OtlpProtocol, OtlpTarget};
 use slimfaas_config::{ClusterSource, Config};
 use slimfaas_runtime::metrics::Instruments;
 use tokio::runtime::{Builder, Runtime};
@@ -44,6 +44,7 @@ static RUNTIME: LazyLock<Runtime> =
 pub(crate) struct Export {
     signal: &'static str,
     url: Uri,
+    is_grpc: bool,
     /// Memory that further items may take, in bytes.
     free_bytes: AtomicUsize,
     is_unreachable: AtomicBool,
@@ -60,7 +61,8 @@ pub(crate) struct Export {
 
 impl Export {
     fn new(signal: &'static str, target: &OtlpTarget, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { signal, url: target.url.clone(), free_bytes: bytes_max.into(), ..Self::default() })
+        let is_grpc = target.protocol == OtlpProtocol::Grpc;
+        Arc::new(Self { signal, url: target.url.clone(), is_grpc, free_bytes: bytes_max.into(), ..Self::default() })
     }
 
     /// Reserves memory for one item until it is sent, or counts the item as dropped.
@@ -75,15 +77,27 @@ impl Export {
     }
 
     /// Blocks until a batch of `items` is sent, and releases its `bytes`. Logs when contact is lost and when it is back.
-    fn send(&self, items: usize, bytes: usize, sending: impl Future<Output = OTelSdkResult>) -> OTelSdkResult {
+    fn send(&self, items: usize, bytes: usize, mut export: impl AsyncFnMut() -> OTelSdkResult) -> OTelSdkResult {
         let (signal, url) = (self.signal, &self.url);
         let result = RUNTIME.block_on(async {
-            let mut sending = pin!(sending);
+            let mut sending = pin!(async {
+                loop {
+                    match export().await {
+                        // tonic reports a lost connection as the status `Unknown`, which the exporter does not retry.
+                        Err(error) if self.is_grpc && error.to_string().contains("transport error") => {
+                            *self.failure.lock() = Some(error.to_string());
+                            tokio::time::sleep(Duration::from_secs(1)).await;
+                        }
+                        result => return result,
+                    }
+                }
+            });
             if let Ok(result) = tokio::time::timeout(UNREACHABLE_AFTER, &mut sending).await {
                 return result;
             }
             self.is_unreachable.store(true, Ordering::Relaxed);
-            let reason = self.failure.lock().take().unwrap_or_else(|| "the collector is busy".to_owned());
+            let reason =
+                self.failure.lock().take().unwrap_or_else(|| "the collector is busy or does not respond".to_owned());
             tracing::warn!(signal, %url, reason, "failed to export telemetry; will retry");
             let result = sending.await;
             self.is_unreachable.store(false, Ordering::Relaxed);
@@ -179,8 +193,10 @@ impl SpanQueue {
 }
 
 impl<E: SpanExporter> SpanExporter for Accounted<E> {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        self.1.send(batch.len(), batch.len() * SPAN_BYTES, self.0.export(batch))
+    async fn export(&self, mut batch: Vec<SpanData>) -> OTelSdkResult {
+        self.1.send(batch.len(), batch.len() * SPAN_BYTES, async || {
+            self.0.export(if self.1.is_grpc { batch.clone() } else { std::mem::take(&mut batch) }).await
+        })
     }
 
     fn set_resource(&mut self, resource: &Resource) {
@@ -205,7 +221,7 @@ impl<E: PushMetricExporter> PushMetricExporter for Accounted<E> {
             AggregatedMetrics::U64(data) => count_points(data),
             AggregatedMetrics::I64(data) => count_points(data),
         });
-        self.1.send(points.sum(), 0, self.0.export(metrics))
+        self.1.send(points.sum(), 0, async || self.0.export(metrics).await)
     }
 
     fn force_flush(&self) -> OTelSdkResult {
@@ -217,7 +233,7 @@ impl<E: PushMetricExporter> PushMetricExporter for Accounted<E> {
     }
 
     fn temporality(&self) -> Temporality {
-        self.0.temporality()
+        Temporality::Cumulative
     }
 }
 

@@ -35,6 +35,9 @@ impl TraceContext {
     /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
         let header = Traceparent(std::str::from_utf8(header).ok()?);
+        // The propagator also accepts numbers that are too short or have a sign.
+        let digits = header.0.split('-').map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count());
+        digits.take(4).eq([2, 32, 16, 2]).then_some(())?;
         let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &header);
         let span = context.span();
         let span = Some(span.span_context()).filter(|span| span.is_valid())?;
@@ -173,6 +176,9 @@ mod tests {
             (with(3, "A"), false),
             (with(2, "_"), false),
             (with(53, "g"), false),
+            (with(3, "+"), false),
+            (HEADER[..54].to_owned(), false),
+            ("00-abc-def-01".to_owned(), false),
             (String::new(), false),
         ] {
             assert_eq!(TraceContext::parse(header.as_bytes()).is_some(), expected, "{header}");

@@ -32,7 +32,8 @@ impl LogQueue {
         let records_max = bytes_max / RECORD_BYTES + 1;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(records_max)
-            .with_max_export_batch_size((records_max / 4).clamp(1, 512));
+            .with_max_export_batch_size((records_max / 4).clamp(1, 512))
+            .with_scheduled_delay(Duration::from_secs(1));
         Ok(Self { processor: BatchLogProcessor::builder(exporter).with_batch_config(batches.build()).build(), export })
     }
 }
@@ -70,7 +71,8 @@ impl LogProcessor for LogQueue {
 impl<E: LogExporter> LogExporter for Accounted<E> {
     async fn export(&self, batch: LogBatch<'_>) -> OTelSdkResult {
         let bytes = batch.iter().map(|(record, _)| bytes(record)).sum();
-        self.1.send(batch.iter().count(), bytes, self.0.export(batch))
+        let records: Vec<_> = batch.iter().collect();
+        self.1.send(records.len(), bytes, async || self.0.export(LogBatch::new(&records)).await)
     }
 
     fn set_resource(&mut self, resource: &Resource) {

@@ -40,22 +40,13 @@ macro_rules! exporter {
         use opentelemetry_otlp::{Protocol, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _};
         use $crate::otlp::transport::{HyperClient, NO_DEADLINE, channel, retry_policy};
         let builder = opentelemetry_otlp::$exporter::builder();
-        match $target.protocol {
-            slimfaas_config::otlp::OtlpProtocol::Grpc => builder
-                .with_tonic()
-                .with_channel(channel($target, $export)?)
-                .with_protocol(Protocol::Grpc)
-                .with_retry_policy(retry_policy())
-                .with_timeout(NO_DEADLINE)
-                .build(),
-            slimfaas_config::otlp::OtlpProtocol::HttpProtobuf => builder
-                .with_http()
-                .with_http_client(HyperClient::new($target, $export)?)
-                .with_endpoint($target.url.to_string())
-                .with_protocol(Protocol::HttpBinary)
-                .with_retry_policy(retry_policy())
-                .with_timeout(NO_DEADLINE)
-                .build(),
+        if $target.protocol == slimfaas_config::otlp::OtlpProtocol::Grpc {
+            let builder = builder.with_tonic().with_channel(channel($target, $export)?).with_protocol(Protocol::Grpc);
+            builder.with_retry_policy(retry_policy()).with_timeout(NO_DEADLINE).build()
+        } else {
+            let builder = builder.with_http().with_http_client(HyperClient::new($target, $export)?);
+            let builder = builder.with_endpoint($target.url.to_string()).with_protocol(Protocol::HttpBinary);
+            builder.with_retry_policy(retry_policy()).with_timeout(NO_DEADLINE).build()
         }
     }};
 }
@@ -93,6 +84,7 @@ impl HttpClient for HyperClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let exchange = async {
             let (head, body) = self.client.request(request.map(Full::new)).await?.into_parts();
+            *self.export.failure.lock() = Some(head.status.to_string());
             Ok(Response::from_parts(head, Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes()))
         };
         let response = tokio::time::timeout(self.timeout, exchange).await.unwrap_or_else(|late| Err(late.into()));

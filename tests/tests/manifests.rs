@@ -718,22 +718,27 @@ fn alerts_fire_when_they_should() -> Result<()> {
 /// Prometheus answers a query of a metric that does not exist with nothing, not with an error.
 #[test]
 fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
-    let crates = deploy().with_file_name("slimfaas-gateway").join("crates");
-    let mut files = vec![crates.join("telemetry/src/metrics.rs"), crates.join("agent/src/status.rs")];
-    for entry in fs::read_dir(crates.join("telemetry/src/metrics"))? {
-        files.push(entry?.path());
-    }
-    files.retain(|file| !file.ends_with("tests.rs"));
-    let source = files.iter().map(fs::read_to_string).collect::<Result<String, _>>()?;
-    // Names of collectors.
-    let source = source.replace("named(\"", "");
+    let files = [
+        "crates/agent/src/status.rs",
+        "crates/peer/src/stats.rs",
+        "crates/proxy/src/publish/stats.rs",
+        "crates/proxy/src/stats.rs",
+        "crates/runtime/src/metrics.rs",
+        "crates/store/src/bodies.rs",
+        "crates/store/src/metrics.rs",
+        "crates/table/src/metrics.rs",
+        "crates/telemetry/src/otlp.rs",
+        "src/jobs/stats.rs",
+        "src/queue/stats.rs",
+    ];
+    let gateway = deploy().with_file_name("slimfaas-gateway");
+    let source = files.iter().map(|file| fs::read_to_string(gateway.join(file))).collect::<Result<String, _>>()?;
     let is_exported = |name: &str| {
-        // The agent adds the prefix itself, and OpenTelemetry's counters the suffix.
+        // The agent adds the prefix itself.
         let own = name.strip_prefix("slimfaas_agent_").unwrap_or(name);
         let series =
             ["_bucket", "_sum", "_count"].into_iter().find_map(|suffix| own.strip_suffix(suffix)).unwrap_or(own);
-        let instrument = own.strip_suffix("_total").unwrap_or(own);
-        source.contains(&format!("\"{series}\"")) || source.contains(&format!("u64_counter(\"{instrument}\")"))
+        source.contains(&format!("\"{series}\""))
     };
     let mut queries = dashboard_queries()?;
     for alert in alerts()? {

@@ -1,6 +1,6 @@
 //! Exports traces, metrics and logs with the SDK's batch processors and `opentelemetry-otlp`, on a thread for each.
 //!
-//! Exporters retry until the collector is back. Meanwhile an [`Export`] limits the memory of what waits and counts what
+//! Exporters retry until the collector is back. Meanwhile an `Export` limits the memory of what waits and counts what
 //! is lost, which the SDK does not. `transport` has the connections, and `logs` prepares log records.
 
 mod logs;

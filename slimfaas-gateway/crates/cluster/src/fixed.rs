@@ -110,8 +110,8 @@ impl FixedPeers {
         loop {
             let mut peers = self.peers.borrow().to_vec();
             for (node, peer) in self.listed.iter().zip(&mut peers) {
-                match net::resolve(&node.address).await {
-                    Ok(address) => peer.address = address,
+                match net::resolve(&node.address.to_string()).await {
+                    Ok(found) => peer.address = found.first().copied().unwrap_or(peer.address),
                     // The last address may still be right.
                     Err(error) => tracing::debug!(node = node.name, %error, "failed to resolve a peer's name"),
                 }

@@ -81,21 +81,6 @@ pub fn check_unused(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-/// Resolves an address to its first socket address.
-///
-/// # Errors
-///
-/// Fails if the DNS lookup fails or returns no address.
-pub async fn resolve(address: &Address) -> io::Result<SocketAddr> {
-    match address {
-        Address::Socket(address) => Ok(*address),
-        Address::Host(host, port) => {
-            let mut found = tokio::net::lookup_host((&**host, *port)).await?;
-            found.next().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
-        }
-    }
-}
-
 /// Returns whether the node agent's eBPF programs identify callers on this node. They answer on any socket, even an
 /// unconnected one.
 pub fn kernel_identifies_callers() -> bool {
@@ -109,7 +94,7 @@ pub fn kernel_identifies_callers() -> bool {
 /// # Errors
 ///
 /// Fails if the text is malformed or the DNS lookup fails.
-pub async fn resolve_all(host_and_port: &str) -> io::Result<Vec<SocketAddr>> {
+pub async fn resolve(host_and_port: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(host_and_port).await?.collect())
 }
 

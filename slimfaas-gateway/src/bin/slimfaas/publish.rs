@@ -54,8 +54,8 @@ pub(super) struct PublishArguments {
 pub(super) fn run(runtime: &Runtime, event: PublishArguments) -> Result<(), CliFailure> {
     let (to, timeout) = (event.to.clone(), Duration::from_secs(event.timeout));
     let event = cloud_event(event)?;
-    let response = runtime.block_on(publisher::publish(&to, event, timeout)).map_err(anyhow::Error::from)?;
-    Ok(show(response.status, &response.body)?)
+    let (status, body) = runtime.block_on(publisher::publish(&to, event, timeout)).map_err(anyhow::Error::from)?;
+    Ok(show(status, &body)?)
 }
 
 fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {

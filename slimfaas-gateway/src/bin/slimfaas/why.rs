@@ -120,11 +120,11 @@ fn fetch_history(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<
     }
     let request =
         request.body(Default::default()).with_context(|| format!("{name:?} is not the name of a function"))?;
-    let response = runtime.block_on(client::send(&address, request, TIMEOUT)).with_context(|| {
+    let (status, body) = runtime.block_on(client::send(&address, request, TIMEOUT)).with_context(|| {
         format!("no gateway at {url}; start one with `slimfaas local up`, or select another with --url")
     })?;
-    match response.status {
-        StatusCode::OK => serde_json::from_slice(&response.body).context("the response is not from a gateway"),
+    match status {
+        StatusCode::OK => serde_json::from_slice(&body).context("the response is not from a gateway"),
         StatusCode::NOT_FOUND => bail!(
             "function {name:?} does not exist at {url}, or is hidden from this client; check the name \
              (GET /status-functions lists all) and the admin token (--token-file)"

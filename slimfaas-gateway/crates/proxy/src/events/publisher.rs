@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Uri, header};
+use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_model::percent;
-use slimfaas_runtime::net::client::{self, ClientError, GatewayResponse};
+use slimfaas_runtime::net::client::{self, ClientError};
 
 /// An event with its attributes.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub enum PublishError {
 /// # Errors
 ///
 /// Fails if an attribute or the content type is invalid, or the gateway does not respond within `timeout`.
-pub async fn publish(gateway: &Uri, event: CloudEvent, timeout: Duration) -> Result<GatewayResponse, PublishError> {
+pub async fn publish(gateway: &Uri, event: CloudEvent, timeout: Duration) -> Result<(StatusCode, Bytes), PublishError> {
     let (address, authority) = client::target(gateway)?;
     let mut request = Request::new(Full::new(event.data));
     *request.method_mut() = Method::POST;

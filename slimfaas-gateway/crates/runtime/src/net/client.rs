@@ -103,15 +103,6 @@ pub enum ResponseBodyError {
     TooLarge(usize),
 }
 
-/// A buffered response from a gateway.
-#[derive(Clone, Debug)]
-pub struct GatewayResponse {
-    /// HTTP status code.
-    pub status: StatusCode,
-    /// Response body, at most 16 MiB.
-    pub body: Bytes,
-}
-
 /// The reason why a request to a gateway failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -151,7 +142,7 @@ pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
     Ok((Address::Host(host.into(), gateway.port_u16().unwrap_or(80)), authority.ok_or_else(refused)?))
 }
 
-/// Sends one request to a gateway, and reads the response.
+/// Sends one request to a gateway, and returns the status and body of the response.
 ///
 /// # Errors
 ///
@@ -160,15 +151,15 @@ pub async fn send(
     address: &Address,
     request: Request<Full<Bytes>>,
     timeout: Duration,
-) -> Result<GatewayResponse, ClientError> {
+) -> Result<(StatusCode, Bytes), ClientError> {
     tokio::time::timeout(timeout, exchange(address, request)).await.map_err(|_elapsed| ClientError::Timeout(timeout))?
 }
 
-async fn exchange(address: &Address, request: Request<Full<Bytes>>) -> Result<GatewayResponse, ClientError> {
+async fn exchange(address: &Address, request: Request<Full<Bytes>>) -> Result<(StatusCode, Bytes), ClientError> {
     let connected = connect(address, CONNECT_TIMEOUT).await;
     let stream = connected.map_err(|source| ClientError::Connect { address: address.clone(), source })?;
     let mut response = open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request).await?;
-    Ok(GatewayResponse { status: response.status, body: response.bytes(RESPONSE_BYTES_MAX).await? })
+    Ok((response.status, response.bytes(RESPONSE_BYTES_MAX).await?))
 }
 
 #[cfg(test)]

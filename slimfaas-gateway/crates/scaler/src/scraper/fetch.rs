@@ -120,7 +120,7 @@ impl MetricsClient {
     /// Connects to the very addresses that were checked, so that DNS cannot change them in between.
     async fn connect_to_source(&self, host_and_port: &str) -> Result<TcpStream, MetricsFetchError> {
         let mut failure = MetricsFetchError::Connect(io::ErrorKind::NotFound.into());
-        for address in net::resolve_all(host_and_port).await? {
+        for address in net::resolve(host_and_port).await? {
             if is_forbidden(address.ip(), self.allows_loopback) {
                 return Err(MetricsFetchError::Forbidden(address.ip()));
             }

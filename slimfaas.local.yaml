@@ -39,6 +39,10 @@ functions:
       SlimFaas/ReplicasMin: "0"
       SlimFaas/ReplicasAtStart: "1"
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
+      # Callers of /async-function/fibonacci1 may read the response for ten minutes, or have it sent to fibonacci3
+      # (docs/durable-calls.md).
+      SlimFaas/ResultTtlSeconds: "600"
+      SlimFaas/CallbackUrls: /function/fibonacci3
     # A replica gets requests once this answers 2xx or 3xx; without `health`, once it accepts connections.
     health:
       path: /health
@@ -62,6 +66,8 @@ functions:
       SlimFaas/TimeoutSecondBeforeSetReplicasMin: "30"
       # A call to fibonacci3 starts fibonacci2 too, and fibonacci3 once that is ready.
       SlimFaas/DependsOn: fibonacci2
+      # One asynchronous call each night.
+      SlimFaas/Schedules: '[{"Schedule": "0 4 * * *", "Method": "GET", "Path": "/hello/night"}]'
 
 jobs:
   report:

@@ -102,7 +102,15 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
         bodies::BodiesOptions { name, dir: dir.join("bodies"), quota: 0, store: store.clone(), client: None, peers };
     let bodies = Bodies::new(options).0;
     let stats = Arc::new(AsyncStats::new(&Instruments::default()));
-    let worker = QueueWorker::new(store, bodies, Arc::clone(table), Arc::new(Noop), Vec::new(), stats);
+    let worker = QueueWorker::new(
+        store,
+        bodies,
+        Arc::new(slimfaas_proxy::budget::body::BodyMemory::new(0)),
+        Arc::clone(table),
+        Arc::new(Noop),
+        Vec::new(),
+        stats,
+    );
     tokio::spawn(async move {
         // The triggers must live as long as the worker.
         let ((_leaving, leaving), (_end, end)) = (drain::channel(), drain::channel());

@@ -24,3 +24,8 @@ export const deleteButton = (context, one, id) => button(id ? "Delete" : "Delete
   const answer = await context.ask(`Delete ${what}?`, `${one.Name} will never get ${them}.`, `Delete ${what}`, true);
   return answer && context.act("DELETE", `async-functions/${routeName(one)}/dead-letters${id ? `/${id}` : ""}`);
 });
+
+export const cancelButton = (context, one, id) => button("Cancel…", async () => {
+  const answer = await context.ask("Cancel this request?", `No further attempt reaches ${one.Name}.`, "Cancel request", true);
+  return answer && context.act("DELETE", `async-functions/${routeName(one)}/elements/${id}`);
+});

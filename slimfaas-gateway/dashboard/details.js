@@ -67,9 +67,11 @@ const replicas = ({ Pods: pods }) => (pods.length ? plainTable("Replicas", pods.
 const startNote = (start) => `${duration(start.Milliseconds)}, of which the gateway ${duration(start.OwnMilliseconds)}`;
 
 function queue(context, one) {
-  const { Ready, Running, Waiting, Dead, OldestSeconds, Bytes } = one.Queue;
+  const { Ready, Running, Waiting, Delayed, Blocked, Dead, OldestSeconds, Bytes, Results, IdempotencyKeys } = one.Queue;
   const parts = [Ready && `${number(Ready)} ready`, Running && `${number(Running)} running`,
-    Waiting && `${number(Waiting)} will be retried`, Dead && plural(Dead, "dead letter")].filter(Boolean);
+    Waiting && `${number(Waiting)} will be retried`, Delayed && `${number(Delayed)} delayed`,
+    Blocked && `${number(Blocked)} blocked by order`, Dead && plural(Dead, "dead letter"), Results && plural(Results, "result"),
+    IdempotencyKeys && plural(IdempotencyKeys, "idempotency key")].filter(Boolean);
   if (!parts.length) return null;
   return make("p", make("a.link", { href: context.href(["queues", one.Namespace, one.Name]) }, parts.join(", ")),
     isKnown(OldestSeconds) && ` · oldest: ${age(OldestSeconds)}`, ` · ${bytes(Bytes)}`);
@@ -106,6 +108,9 @@ function traffic(context, one) {
   return make("div.edges", list("Called by", callers, "Source"), list("Calls", called, "Target"));
 }
 
+const scheduled = ({ Schedule, TimeZone = "UTC", Method = "POST", Path = "/", ConcurrencyPolicy }) =>
+  `${Method} ${Path} at ${Schedule} ${TimeZone}${ConcurrencyPolicy === "Forbid" ? ", without overlap" : ""}`;
+
 function settings(one) {
   const most = one.Scale?.ReplicaMax;
   const { WakeUp: wakeUps = [] } = one.Schedule?.Default ?? {};
@@ -116,6 +121,9 @@ function settings(one) {
     ["Asynchronous concurrency", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
     ["Depends on", one.DependsOn.join(", ")],
     ["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${one.Schedule.TimeZoneID}`],
+    ["Keeps results for", one.Durable?.ResultTtlSeconds > 0 && age(one.Durable.ResultTtlSeconds)],
+    ["Callbacks to", one.Durable?.CallbackTargets.join(", ")],
+    ["Scheduled calls", one.Durable?.Schedules.map(scheduled).join("; ")],
     ["Events", one.SubscribeEvents.map((event) => event.Name).join(", ")],
     ["Other paths", one.PathsStartWithVisibility.map(path).join(", ")],
   ]);

@@ -1,6 +1,6 @@
 // Queued requests: the backlog of each function, dead letters, and the timeline of one request.
 
-import { deleteButton, pauseButton, replayButton, routeName } from "./actions.js";
+import { cancelButton, deleteButton, pauseButton, replayButton, routeName } from "./actions.js";
 import { lazy, make, patch, symbol } from "./dom.js";
 import { age, bytes, count, duration, number, plural, time } from "./format.js";
 import { facts, plainTable, section, table } from "./table.js";
@@ -11,14 +11,14 @@ const DESCRIBED = 20;
 export function render(main, context) {
   const note = make("p.intro");
   const queues = table("queues", "Queued requests of each function", [["Function"], ["Ready", "num"], ["Running", "num"],
-    ["Will be retried", "num extra"], ["Oldest", "num"], ["Dead letters", "num"], ["Size", "num extra"], ["", "act"]]);
+    ["Will be retried", "num extra"], ["Deferred", "num"], ["Oldest", "num"], ["Dead letters", "num"], ["Size", "num extra"], ["", "act"]]);
   const empty = make("div.empty");
   main.append(note, queues.node, empty);
 
   return () => {
     const { state, path, isAdministrator } = context;
-    const selected = state.Functions.get(path.join("/"));
-    const all = [...state.Functions.values()].filter((one) => one.Queue);
+    const all = [...state.Functions.values()].filter((one) => one.Queue).flatMap(withCallbacks);
+    const selected = all.find((one) => `${one.Namespace}/${one.Name}` === path.join("/"));
     const used = all.filter((one) => one === selected || isUsed(one.Queue)).sort(byUrgency);
     const others = all.length - used.length;
     patch(note, used.length > 0 && others > 0 && `The queues of ${plural(others, "other function")} are empty.`);
@@ -31,7 +31,15 @@ export function render(main, context) {
   };
 }
 
-const isUsed = (queue) => queue.Ready || queue.Running || queue.Waiting || queue.Dead || queue.Paused;
+const CALLBACKS = "~callbacks";
+
+/** A function's callbacks to other servers have a queue of their own, which is shown like that of another function. */
+const withCallbacks = (one) =>
+  (one.Queue.Callbacks ? [one, { ...one, Name: one.Name + CALLBACKS, Owner: one.Name, Queue: one.Queue.Callbacks }] : [one]);
+
+const deferred = (queue) => queue.Delayed + queue.Blocked;
+
+const isUsed = (queue) => queue.Ready || queue.Running || queue.Waiting || deferred(queue) || queue.Dead || queue.Paused;
 
 const byUrgency = ({ Queue: a, Name: name }, { Queue: b, Name: other }) =>
   b.Dead - a.Dead || b.Ready - a.Ready || (name < other ? -1 : 1);
@@ -41,7 +49,8 @@ function row(queues, context, one, isSelected) {
   const href = context.href(["queues", one.Namespace, one.Name]);
   return queues.row({ "aria-selected": isSelected && "true" },
     [make("a", { href }, one.Name), Paused && make("span.tag", "paused")],
-    count(Ready), count(Running), count(Waiting), age(OldestSeconds), Dead > 0 && make("span.bad", number(Dead)), bytes(Bytes),
+    count(Ready), count(Running), count(Waiting), count(deferred(one.Queue)), age(OldestSeconds),
+    Dead > 0 && make("span.bad", number(Dead)), bytes(Bytes),
     context.isAdministrator && pauseButton(context, one));
 }
 
@@ -60,12 +69,24 @@ function showDeadLetters(context, one) {
       pauseButton(context, one, "Pause queue", "Resume queue"),
       dead > 0 && [replayButton(context, one), deleteButton(context, one)]]),
     error && make("p.error", error.message),
+    facts([["Results kept", count(one.Queue.Results)], ["Idempotency keys", count(one.Queue.IdempotencyKeys)]]),
+    deferred(one.Queue) > 0 && deferredSection(context, one),
     section("letters", "Dead letters", order, letters.length > 0 &&
       make("ul.letters", letters.map((letter, index) => letterRow(context, one, letter, index < DESCRIBED)))));
 }
 
+/** Lists the first requests that wait for their start time or their ordering key. */
+function deferredSection(context, one) {
+  const { value = [] } = context.load(`async-functions/${routeName(one)}/deferred`, one);
+  const note = deferred(one.Queue) > value.length && `the first ${number(value.length)}`;
+  return section("deferred", "Deferred requests", note, value.length > 0 && make("ul.letters", value.map(({ Id, State, NotBefore }) =>
+    make("li", { key: Id }, make("a.link", { href: context.href(["queues", "-", Id]) }, Id),
+      make("span.outcomes", State === "Blocked" ? "behind an earlier request with its ordering key" : `starts ${time(NotBefore)}`),
+      context.isAdministrator && make("div.actions", cancelButton(context, one, Id))))));
+}
+
 const functionLink = (context, one, text) =>
-  make("a.button", { href: context.href(["functions", one.Namespace, one.Name]) }, text);
+  make("a.button", { href: context.href(["functions", one.Namespace, one.Owner ?? one.Name]) }, text);
 
 function letterRow(context, one, letter, isDescribed) {
   const { isAdministrator } = context;
@@ -89,6 +110,8 @@ const outcome = ({ Outcome, Status }) => (Outcome === "Status" ? String(Status) 
 
 /** Symbol and meaning of each state of a request. */
 const PHASES = {
+  Delayed: ["Asleep", "Waits for its start time."],
+  Blocked: ["Asleep", "Waits for an earlier request with its ordering key."],
   Ready: ["Starting", "Waits for delivery."],
   Running: ["Starting", "Is being processed."],
   Accepted: ["Starting", "The function has accepted it, and reports the result later."],
@@ -113,7 +136,9 @@ function showRequest(context, id) {
 }
 
 function requestParts(context, id, { Function: name, Namespace: namespace, ...queued }) {
-  const one = context.state.Functions.get(`${namespace}/${name}`);
+  const owner = context.state.Functions.get(`${namespace}/${name.replace(CALLBACKS, "")}`);
+  const one = owner && { ...owner, Name: name, Owner: owner.Name };
+  const canCancel = context.isAdministrator && ![...ENDED, "Dead"].includes(queued.State);
   const canChange = one && queued.State === "Dead" && context.isAdministrator;
   const content = canChange && contentOf(context, one, id);
   const took = ({ StartedAt, EndedAt }) => duration(new Date(EndedAt) - new Date(StartedAt));
@@ -121,9 +146,10 @@ function requestParts(context, id, { Function: name, Namespace: namespace, ...qu
   const attempts = queued.Attempts.map((attempt, index) =>
     [index, time(attempt.StartedAt), [outcome(attempt), note(attempt) && make("small", note(attempt))], took(attempt)]);
   return [
-    one && make("div.actions", functionLink(context, one, one.Name),
+    one && make("div.actions", functionLink(context, one, one.Owner), canCancel && cancelButton(context, one, id),
       canChange && [replayButton(context, one, id), deleteButton(context, one, id)]),
-    facts([["Stored", time(queued.EnqueuedAt)], ["Size", bytes(queued.Bytes)], ["Attempts", count(queued.Tries)]]),
+    facts([["Stored", time(queued.EnqueuedAt)], ["Not before", queued.NotBefore && time(queued.NotBefore)],
+      ["Size", bytes(queued.Bytes)], ["Attempts", count(queued.Tries)]]),
     section("attempts", "Attempts", "", attempts.length > 0 && plainTable("Attempts", attempts)),
     section("content", "Content", content && bytes(content.BodyBytes),
       content && make("pre.output", { tabindex: 0 }, asText(content))),

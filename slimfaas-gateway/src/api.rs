@@ -6,7 +6,7 @@
 mod access;
 mod agents;
 mod assets;
-mod credentials;
+mod calls;
 pub(crate) mod dashboard;
 pub(crate) mod dead_letters;
 mod debug;
@@ -29,14 +29,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
+use slimfaas_model::id::RequestId;
 use slimfaas_model::percent;
+use slimfaas_model::request::BodyFile;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::readiness::Readiness;
 use slimfaas_scaler::WakeHandle;
 use slimfaas_scaler::scraper::reader::SampleReader;
-use slimfaas_store::bodies::Bodies;
+use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::{Store, StoreAdmin};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
@@ -86,7 +88,6 @@ pub(crate) struct Api {
     pub retention: DeadLetterRetention,
     /// The body files of queued requests; `None` if this gateway has no store.
     pub bodies: Option<Bodies>,
-    pub downloads: BlockingWork,
 }
 
 /// Runs expensive reads on separate threads, a limited number at once, so that they do not delay traffic.
@@ -146,6 +147,16 @@ async fn catch_up(store: &Store) -> Result<(), Rejection> {
     match store.catch_up(CATCH_UP_TIMEOUT).await {
         Ok(()) => Ok(()),
         Err(_no_leader) => within_timeout(store.make_readable()).await?.map_err(store_rejection),
+    }
+}
+
+/// Opens a body file as the body of a response; `None` if no gateway has it.
+async fn open_body(api: &Api, id: RequestId, file: BodyFile) -> Result<Option<Body>, Rejection> {
+    let bodies = api.bodies.as_ref().ok_or(Rejection::QueueUnavailable)?;
+    match within_timeout(bodies.open_file(id, file)).await? {
+        Ok(opened) => Ok(Some(Body::file(opened, file.bytes))),
+        Err(Missing::Nowhere) => Ok(None),
+        Err(_transient) => Err(Rejection::QueueUnavailable),
     }
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use slimfaas_config::{ClusterSource, Config, Limits};
+use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_peer::BindError;
 use slimfaas_proxy::admission::Admission;
 use slimfaas_proxy::budget::body::BodyMemory;
@@ -200,7 +201,6 @@ impl App {
             queries: BlockingWork::new(Handle::current(), 1),
             retention: DeadLetterRetention::of(&config),
             bodies: asynchronous.as_ref().map(|asynchronous| asynchronous.bodies.clone()),
-            downloads: BlockingWork::new(Handle::current(), READS_MAX),
             logs,
         };
         let jobs = jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::clone(&wake)));
@@ -212,6 +212,9 @@ impl App {
             wake: Arc::clone(&wake),
             own: Arc::new(api),
             intake,
+            identity_headers: config.identity_headers.clone(),
+            callback_networks: (config.callback_networks.clone())
+                .unwrap_or_else(|| CallbackNetworks::default_for(config.cluster == ClusterSource::Local)),
             events,
             body_memory,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
@@ -302,10 +305,9 @@ impl App {
         workers.spawn("logs", self.log_streamer.run(traffic_watch.named("logs")).map(Ok));
         let (senders, deliveries) = channels(self.listeners.len());
         if let Some(asynchronous) = self.asynchronous {
-            let table = Arc::clone(&self.gateway.table);
             let (leaving, end) = (traffic_watch.named("queue"), control_watch.named("queue"));
             let readiness = (self.readiness.clone(), self.readiness.block(readiness::BLOCKER));
-            let queue = asynchronous.run(table, self.wake, senders, readiness, leaving, end);
+            let queue = asynchronous.run(Arc::clone(&self.gateway), self.wake, senders, readiness, leaving, end);
             workers.spawn_on(&raft_thread, "queue", queue.map(Ok));
         }
         if let Some(jobs) = self.jobs {

@@ -7,6 +7,7 @@
 mod collect;
 mod convert;
 mod document;
+mod durable;
 mod fetch;
 mod filter;
 mod memory;
@@ -218,6 +219,7 @@ impl ApiDocuments {
             let is_public =
                 |path: &str| visibility::of_path(&function.spec, &RequestPath::new(path)) == Visibility::Public;
             filter::retain(&mut document, |path| function.is_internal || is_public(path));
+            document.has_results = !function.spec.durable.result_ttl.is_zero();
             Ok(Ok(document))
         })
     }

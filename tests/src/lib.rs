@@ -17,6 +17,7 @@ pub mod hostile_triggers;
 pub mod http1;
 pub mod http2;
 pub mod kafka;
+pub mod ledger;
 pub mod manifests;
 pub mod metrics;
 pub mod nodes;

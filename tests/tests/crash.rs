@@ -21,6 +21,7 @@ mod crash {
     mod clocks;
     mod corruption;
     mod disks;
+    mod durable;
     mod kills;
     mod limits;
     mod lost_disk;
@@ -28,4 +29,5 @@ mod crash {
     mod partitions;
     mod pauses;
     mod stops;
+    mod upgrade;
 }

@@ -13,6 +13,7 @@ mod loopback {
     mod credentials;
     mod dashboard;
     mod dependencies;
+    mod durable;
     mod early_responses;
     mod ephemeral;
     mod events;

@@ -42,6 +42,7 @@ ingress:
   paths:
     - {path: /function, pathType: Prefix}
     - {path: /async-function, pathType: Prefix}
+    - {path: /async-calls, pathType: Prefix}
     - {path: /wake-function, pathType: Prefix}
     - {path: /wake-functions, pathType: Exact}
     - {path: /status-function, pathType: Prefix}

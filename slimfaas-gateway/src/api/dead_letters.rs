@@ -1,12 +1,12 @@
 //! `/data/dead-letters/…`: the dead letters of `queue`, with its access rules, in the format of SlimFaas (.NET).
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 use slimfaas_config::Config;
+use slimfaas_model::credentials::{redact_header, redact_query};
 use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -16,16 +16,12 @@ use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_runtime::clock;
-use slimfaas_store::bodies::Missing;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
 use slimfaas_table::view::View;
-use tokio::sync::mpsc;
 
-use super::credentials::{redact_header, redact_query};
 use super::queue::{self, QueueAction, QueueRoute, time};
-use super::store::ChunkWriter;
-use super::{Api, access, catch_up, json_with_status, parameter, text, within_timeout};
+use super::{Api, access, catch_up, json_with_status, open_body, parameter, text};
 use crate::queue::rejection::store_rejection;
 
 const PAGE_DEFAULT: usize = 100;
@@ -136,7 +132,7 @@ async fn perform(
         }
         DeadLetterAction::Download(id) => Box::pin(download(api, function, queue::parsed(id)?)).await,
         DeadLetterAction::Requeue(id) => {
-            if api.table.view().function(&function).is_none() {
+            if api.table.view().function(&function.owner()).is_none() {
                 return Ok(conflict("the function no longer exists: deploy it again, or delete the dead letter"));
             }
             queue::answer(api, &function, QueueRoute { name, action: QueueAction::Replay(id), query: None }).await?;
@@ -156,27 +152,21 @@ fn conflict(error: &str) -> Response<Body> {
 /// Sends the body of a dead letter as an attachment, so that no browser renders it.
 async fn download(api: &Api, function: FunctionId, id: RequestId) -> Result<Response<Body>, Rejection> {
     let stored = read(api, move |reader| {
-        queue::find_dead(&reader.store, &function, id)?;
-        queue::payload(&reader.store, id)?.ok_or(Rejection::NotFound)
+        let found = queue::find_dead(&reader.store, &function, id)?;
+        let body = queue::payload(&reader.store, &found)?.ok_or(Rejection::NotFound)?.body;
+        Ok(Some(body).filter(|_| !found.queued.is_callback()))
     });
-    let stored = stored.await?.body;
+    let Some(stored) = stored.await? else {
+        return Ok(conflict("the body of a callback is the result of a call, which only its caller may read"));
+    };
     let length = body_length(&stored);
     let mut response = Response::new(match stored {
         // A copy, because the slice would keep its whole log entry in memory.
         QueuedBody::Inline(bytes) => Body::full(bytes.to_vec()),
-        QueuedBody::File(file) => {
-            let bodies = api.bodies.as_ref().ok_or(Rejection::QueueUnavailable)?;
-            let mut file = match within_timeout(bodies.open_file(id, file)).await? {
-                Ok(file) => file,
-                Err(Missing::Nowhere) => return Ok(conflict("no gateway has the body: delete the dead letter")),
-                Err(_transient) => return Err(Rejection::QueueUnavailable),
-            };
-            let (chunks, body) = mpsc::channel(1);
-            let copy = move || io::copy(&mut file, &mut ChunkWriter(chunks));
-            // The copy ends with the response. If it fails, the client receives less than `Content-Length`.
-            let _detached = within_timeout(api.downloads.start(copy)).await?;
-            Body::chunks(body)
-        }
+        QueuedBody::File(file) => match open_body(api, id, file).await? {
+            Some(body) => body,
+            None => return Ok(conflict("no gateway has the body: delete the dead letter")),
+        },
     });
     response.headers_mut().extend([
         (header::CONTENT_LENGTH, HeaderValue::from(length)),
@@ -291,7 +281,7 @@ impl DeadLetterReader {
     }
 
     fn message(&self, found: &RequestRecord, show: fn(&RequestPayload) -> Value) -> Result<Value, Rejection> {
-        let request = queue::payload(&self.store, found.id)?;
+        let request = queue::payload(&self.store, found)?;
         let (id, queued) = (found.id.to_string(), &found.queued);
         let (reason, status) = failure(queued);
         Ok(json!({

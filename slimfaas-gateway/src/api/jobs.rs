@@ -16,14 +16,19 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunRequest, ScheduleRequest};
 use slimfaas_model::percent;
+use slimfaas_model::request::QueuedBody;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
+use slimfaas_proxy::enqueue::options::{CallHeaders, KeyScope, ScopedKey};
+use slimfaas_proxy::headers::IDEMPOTENT_REPLAYED;
 use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::pages::Untrusted;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility::is_inside;
+use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::plan::RunPhase;
+use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::Limit;
 use slimfaas_table::cluster::jobs::RunName;
 use slimfaas_table::cluster::logs::{LogError, LogReader};
@@ -33,8 +38,9 @@ use self::request::JobRequest;
 use super::access::Audience;
 use super::{Api, BlockingWork, json, no_content, text};
 use crate::jobs::definitions::Definition;
-use crate::jobs::handle::{Jobs, JobsError};
+use crate::jobs::handle::{Jobs, JobsError, Stored};
 use crate::jobs::resolve::{Requester, resolve};
+use crate::queue::options::idempotency_key;
 use crate::queue::rejection::store_rejection;
 
 /// Lists unknown fields of the body.
@@ -113,6 +119,7 @@ struct JobCall<'a> {
     body: Bytes,
     /// Trace context of the requested run.
     trace: Option<TraceContext>,
+    key: Option<IdempotencyKey>,
 }
 
 /// Response extension with the id of the run that was stored.
@@ -127,7 +134,7 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, OwnFailure> {
     let caller = request.caller().await;
     let is_admin = api.tokens.is_authorized(request.head);
-    let body = if matches!(route.action, JobAction::Run | JobAction::Schedule) {
+    let (body, key) = if matches!(route.action, JobAction::Run | JobAction::Schedule) {
         // The body is read only if the job exists and the caller is authorized.
         let jobs = api.jobs.as_ref().ok_or(Rejection::NotFound)?;
         let id = named(jobs, route.name)?;
@@ -135,19 +142,40 @@ pub(super) async fn serve(
         if visibility == Visibility::Private && !is_admin {
             request.warn_if_forwarded(&caller, &id);
         }
-        request.read_body(id, jobs.limits.request_bytes).await?
+        let key = scoped_key(&request, route, &id, &caller)?;
+        let body = request.read_body(id, jobs.limits.request_bytes).await?;
+        (body.clone(), key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body))))
     } else {
-        Bytes::new()
+        (Bytes::new(), None)
     };
     let trace = if route.action == JobAction::Run { request.begin_send(route.name) } else { None };
     let audience = Audience::of(api, &request).await;
-    let call = JobCall { route, caller, audience, is_admin, body, trace };
+    let call = JobCall { route, caller, audience, is_admin, body, trace, key };
     let answer = answer(api.jobs.as_ref(), &api.logs, &api.reads, call).await;
     let response = answer.unwrap_or_else(Rejection::into_response);
     if let Some(StoredRun(run)) = response.extensions().get() {
         request.end_send(run.to_string());
     }
     Ok(response)
+}
+
+/// Parses the idempotency key of a new run or schedule. Ignoring a delay would start the run early.
+fn scoped_key(
+    request: &OwnRequest<'_>,
+    route: JobRoute<'_>,
+    workload: &FunctionId,
+    caller: &Caller,
+) -> Result<Option<ScopedKey>, Rejection> {
+    let (head, identity_headers) = (request.head, request.identity_headers());
+    let headers: &Vec<_> = &head.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let CallHeaders { key, delay: None, ordering: None, .. } = CallHeaders::parse(headers, false, clock::utc)? else {
+        let names = "SlimFaas-Delay, SlimFaas-Not-Before and SlimFaas-Ordering-Key";
+        return Err(Rejection::Invalid(format!("{names} apply to asynchronous calls only")));
+    };
+    let kind = if route.action == JobAction::Run { "run" } else { "schedule" };
+    let target = &format!("?{}", head.uri.query().unwrap_or_default());
+    let scope = KeyScope { kind, workload, caller, method: "POST", target, headers, identity_headers };
+    Ok(key.map(|key| ScopedKey::new(key, &scope)))
 }
 
 async fn answer(
@@ -268,9 +296,10 @@ async fn run(
 ) -> Result<Response<Body>, Rejection> {
     let JobRequest { request, ignored } = request::read::<RunRequest>(&call.body)?;
     let spec = checked(jobs, call, id, definition, &request)?;
-    let run = jobs.run(id, spec, requester(id, &call.caller, call.is_admin), call.trace).await.map_err(refused)?;
+    let run =
+        jobs.run(id, spec, requester(id, &call.caller, call.is_admin), call.trace, call.key).await.map_err(refused)?;
     let mut response = accepted(StatusCode::ACCEPTED, run, id, &ignored);
-    response.extensions_mut().insert(StoredRun(run));
+    response.extensions_mut().insert(StoredRun(run.id));
     Ok(response)
 }
 
@@ -284,7 +313,8 @@ async fn schedule(
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref());
     cron.map_err(|error| Rejection::Invalid(format!("Schedule: {error}")))?;
     checked(jobs, call, id, definition, &request.run)?;
-    let schedule = jobs.schedule(id, &request, requester(id, &call.caller, call.is_admin)).await.map_err(refused)?;
+    let schedule =
+        jobs.schedule(id, &request, requester(id, &call.caller, call.is_admin), call.key).await.map_err(refused)?;
     Ok(accepted(StatusCode::CREATED, schedule, id, &ignored))
 }
 
@@ -301,9 +331,10 @@ fn checked(
     Ok(spec)
 }
 
-fn accepted(status: StatusCode, id: impl ToString, job: &FunctionId, ignored: &[String]) -> Response<Body> {
-    let mut response = json(&Id { id: id.to_string() });
+fn accepted(status: StatusCode, stored: Stored<impl ToString>, job: &FunctionId, ignored: &[String]) -> Response<Body> {
+    let mut response = json(&Id { id: stored.id.to_string() });
     *response.status_mut() = status;
+    response.headers_mut().extend(stored.is_replayed.then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))));
     if !ignored.is_empty() {
         tracing::warn!(%job, fields = ?ignored, "ignoring unknown fields in a job request");
         // Field names may contain any characters.
@@ -342,6 +373,7 @@ fn refused(error: JobsError) -> Rejection {
     match error {
         JobsError::Full(limit) => Rejection::QueueFull { limit: Limit::as_str(limit) },
         JobsError::TooLarge(limit) => Rejection::BodyTooLarge { limit },
+        JobsError::KeyReused => Rejection::KeyReused,
         JobsError::Store(error) => store_rejection(error),
     }
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use http::{Method, Response};
 use serde::Serialize;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::credentials::{redact_callback, redact_header, redact_query};
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{self, RequestPayload};
 use slimfaas_proxy::body::Body;
@@ -13,10 +14,10 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, RequestPhase};
+use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase};
+use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{RequestRecord, Store};
 
-use super::credentials::{redact_header, redact_query};
 use super::{Api, BlockingWork, json, no_content, parameter};
 use crate::history::{History, HistoryKind};
 use crate::queue::rejection::store_rejection;
@@ -40,7 +41,11 @@ struct Depths {
     running: u64,
     accepted: u64,
     waiting: u64,
+    delayed: u64,
+    blocked: u64,
     dead: u64,
+    idempotency_keys: u64,
+    results: u64,
     bytes: u64,
     dead_bytes: u64,
     slots: u32,
@@ -54,6 +59,8 @@ struct QueuedRequestView {
     id: String,
     state: &'static str,
     enqueued_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    not_before: Option<String>,
     bytes: u64,
     tries: u32,
     attempts: Vec<AttemptView>,
@@ -129,9 +136,12 @@ pub(super) struct QueueRoute<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueAction<'a> {
     Depths,
-    /// Deletes the requests that wait for a slot.
+    /// Deletes the requests that wait for a slot, a start time or an ordering key.
     Purge,
+    /// Lists the first requests that wait for a start time or an ordering key.
+    Deferred,
     QueuedRequest(&'a str),
+    Cancel(&'a str),
     DeadLetters,
     DeadLetter(&'a str),
     Replay(&'a str),
@@ -155,7 +165,8 @@ pub(super) fn route<'a>(
     };
     let action = match *rest {
         ["queue"] => read_or_delete(QueueAction::Depths, QueueAction::Purge),
-        ["elements", id] => one("GET, HEAD", QueueAction::QueuedRequest(id)),
+        ["deferred"] => one("GET, HEAD", QueueAction::Deferred),
+        ["elements", id] => read_or_delete(QueueAction::QueuedRequest(id), QueueAction::Cancel(id)),
         ["dead-letters"] => read_or_delete(QueueAction::DeadLetters, QueueAction::DeleteAll),
         ["dead-letters", "replay"] => one("POST", QueueAction::ReplayAll),
         ["dead-letters", id] => read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id)),
@@ -170,12 +181,19 @@ pub(super) fn route<'a>(
 impl QueueAction<'_> {
     /// Returns whether the action changes the queue or shows the content of a request.
     pub(super) fn needs_administrator(self) -> bool {
-        !matches!(self, Self::Depths | Self::QueuedRequest(_) | Self::DeadLetters)
+        !matches!(self, Self::Depths | Self::Deferred | Self::QueuedRequest(_) | Self::DeadLetters)
     }
 }
 
 /// Checks that the caller may see and change the function's queue. Only operators may once the function is removed.
+/// `NAME~callbacks` is the queue of its callbacks to other servers.
 pub(super) async fn authorize(api: &Api, request: &OwnRequest<'_>, name: &str) -> Result<FunctionId, Rejection> {
+    let suffix = StoredPart::Callbacks.suffix();
+    let function = authorize_function(api, request, &name.replacen(suffix, "", 1)).await?;
+    Ok(if name.contains(suffix) { function.part(StoredPart::Callbacks) } else { function })
+}
+
+async fn authorize_function(api: &Api, request: &OwnRequest<'_>, name: &str) -> Result<FunctionId, Rejection> {
     let function = api.table.view().route(name).cloned();
     if api.tokens.is_authorized(request.head) {
         let id = function.map(|function| function.id.clone()).or_else(|| find_queue(api, name));
@@ -192,7 +210,7 @@ pub(super) async fn authorize(api: &Api, request: &OwnRequest<'_>, name: &str) -
 fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
     let view = api.table.view();
     let is_named = |id: &FunctionId| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name;
-    api.store.as_ref()?.queues().into_iter().map(|queue| queue.id).find(is_named)
+    api.store.as_ref()?.queues().into_iter().map(|queue| queue.id.owner()).find(is_named)
 }
 
 /// Answers a caller that is already authorized.
@@ -212,11 +230,16 @@ fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
         QueueAction::Replay(request) => ("Dead letter replayed", Some(request)),
         QueueAction::ReplayAll => ("All dead letters replayed", None),
         QueueAction::Delete(request) => ("Dead letter deleted", Some(request)),
+        QueueAction::Cancel(request) => ("Queued request cancelled by an operator", Some(request)),
         QueueAction::DeleteAll => ("All dead letters deleted", None),
         QueueAction::Purge => ("Queue emptied by an operator", None),
         QueueAction::Pause => ("Queue paused by an operator", None),
         QueueAction::Resume => ("Queue resumed by an operator", None),
-        QueueAction::Depths | QueueAction::QueuedRequest(_) | QueueAction::DeadLetters | QueueAction::DeadLetter(_) => {
+        QueueAction::Depths
+        | QueueAction::Deferred
+        | QueueAction::QueuedRequest(_)
+        | QueueAction::DeadLetters
+        | QueueAction::DeadLetter(_) => {
             return;
         }
     };
@@ -244,6 +267,16 @@ async fn perform(
             let id = parsed(id)?;
             reads.run(move || queued_request(&reader, &of, id)).await.map(|queued| json(&queued))
         }
+        QueueAction::Deferred => {
+            let found = reads.run(move || reader.deferred(&of, PAGE).map_err(store_rejection)).await?;
+            Ok(json(&found.iter().map(view).collect::<Vec<_>>()))
+        }
+        QueueAction::Cancel(id) => {
+            let id = parsed(id)?;
+            let is_dead = reads.run(move || find(&reader, &of, id)).await?.is_dead();
+            let is_deleted = is_dead || store.version() < VERSION_DURABLE_CALLS;
+            change_one(store, if is_deleted { Command::Delete(id) } else { Command::Cancel(id) }).await
+        }
         QueueAction::DeadLetter(id) => {
             let id = parsed(id)?;
             reads.run(move || dead_letter(&reader, &of, id)).await.map(|queued| json(&queued))
@@ -255,12 +288,12 @@ async fn perform(
         QueueAction::Replay(id) => {
             let id = parsed(id)?;
             reads.run(move || find_dead(&reader, &of, id)).await?;
-            dead_command(store, Command::Replay(id)).await
+            change_one(store, Command::Replay(id)).await
         }
         QueueAction::Delete(id) => {
             let id = parsed(id)?;
             reads.run(move || find_dead(&reader, &of, id)).await?;
-            dead_command(store, Command::Delete(id)).await
+            change_one(store, Command::Delete(id)).await
         }
         QueueAction::ReplayAll => {
             all(store, || Command::ReplayAll { function: function.clone(), max: BATCH }).await.map(|n| json(&n))
@@ -303,7 +336,11 @@ fn depths(store: &Store, function: &FunctionId) -> Result<Depths, Rejection> {
         running: queue.running,
         accepted: queue.accepted,
         waiting: queue.waiting,
+        delayed: queue.retained.delayed,
+        blocked: queue.retained.blocked,
         dead: queue.dead,
+        idempotency_keys: queue.retained.keys,
+        results: queue.retained.results,
         bytes: queue.bytes,
         dead_bytes: queue.dead_bytes,
         slots: queue.slots,
@@ -331,12 +368,18 @@ fn queued_request(store: &Store, function: &FunctionId, id: RequestId) -> Result
 
 fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
-    Ok(QueuedRequestView { request: payload(store, id)?.map(request_view), ..view(&found) })
+    let request = payload(store, &found)?.map(|stored| request_view(stored, found.queued.is_callback()));
+    Ok(QueuedRequestView { request, ..view(&found) })
 }
 
 /// Reads the HTTP message of a queued request; `None` if it is gone or unreadable.
-pub(super) fn payload(store: &Store, id: RequestId) -> Result<Option<RequestPayload>, Rejection> {
-    Ok(store.request(id).map_err(store_rejection)?.and_then(|bytes| RequestPayload::decode(bytes).ok()))
+pub(super) fn payload(store: &Store, found: &RequestRecord) -> Result<Option<RequestPayload>, Rejection> {
+    let mut stored = store.request(found.id).map_err(store_rejection)?.and_then(|it| RequestPayload::decode(it).ok());
+    if let Some(callback) = stored.as_mut().filter(|_| found.queued.is_callback()) {
+        callback.path_and_query = redact_callback(&callback.path_and_query);
+        callback.headers.retain(|(name, _)| name != "location");
+    }
+    Ok(stored)
 }
 
 /// Parses the pagination cursor `?after=`.
@@ -354,8 +397,8 @@ async fn command(store: &Store, command: Command) -> Result<Reply, Rejection> {
     store.propose(command, TIMEOUT).await.map_err(store_rejection)
 }
 
-/// Changes one dead letter, unless another request has just done so.
-async fn dead_command(store: &Store, about: Command) -> Result<Response<Body>, Rejection> {
+/// Changes one queued request, unless another request has just done so.
+async fn change_one(store: &Store, about: Command) -> Result<Response<Body>, Rejection> {
     match command(store, about).await? {
         Reply::Stale => Err(Rejection::NotFound),
         _ => Ok(no_content()),
@@ -373,7 +416,7 @@ async fn all(store: &Store, batch: impl Fn() -> Command) -> Result<Changed, Reje
                     return Ok(Changed { changed });
                 }
             }
-            Reply::Done | Reply::Stale | Reply::Refused(_) => return Ok(Changed { changed }),
+            _ => return Ok(Changed { changed }),
         }
     }
 }
@@ -382,19 +425,48 @@ async fn pause(store: &Store, function: &FunctionId, paused: bool) -> Result<Res
     command(store, Command::Pause { function: function.clone(), paused }).await.map(|_| no_content())
 }
 
-fn view(found: &RequestRecord) -> QueuedRequestView {
-    let queued = &found.queued;
-    let state = match queued.phase {
+pub(super) fn phase_name(phase: RequestPhase) -> &'static str {
+    match phase {
+        RequestPhase::Delayed => "Delayed",
+        RequestPhase::Blocked => "Blocked",
         RequestPhase::Ready => "Ready",
         RequestPhase::Running { .. } => "Running",
         RequestPhase::Accepted { .. } => "Accepted",
         RequestPhase::Waiting => "Waiting",
         RequestPhase::Dead { .. } => "Dead",
+    }
+}
+
+pub(super) fn outcome_name(end: &AttemptEnd) -> &'static str {
+    match end {
+        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => "Status",
+        AttemptEnd::TimedOut => "TimedOut",
+        AttemptEnd::Failed(_) => "Failed",
+        AttemptEnd::Returned => "Returned",
+        AttemptEnd::PeerLost => "GatewayLost",
+        AttemptEnd::NoCallback => "NoCallback",
+        AttemptEnd::CallbackFailed => "CallbackFailed",
+        AttemptEnd::CalledBack => "CalledBack",
+    }
+}
+
+/// Returns the earliest time of the next attempt, if the request waits for one.
+pub(super) fn not_before(queued: &QueuedRequest) -> Option<String> {
+    let due_ms = match queued.phase {
+        RequestPhase::Delayed | RequestPhase::Waiting => queued.timer_ms,
+        RequestPhase::Blocked => Some(queued.due_ms()).filter(|due| *due > queued.enqueued_ms),
+        _ => None,
     };
+    due_ms.map(time)
+}
+
+fn view(found: &RequestRecord) -> QueuedRequestView {
+    let queued = &found.queued;
     QueuedRequestView {
         id: found.id.to_string(),
-        state,
+        state: phase_name(queued.phase),
         enqueued_at: time(queued.enqueued_ms),
+        not_before: not_before(queued),
         bytes: queued.bytes,
         tries: queued.tries,
         attempts: queued.history.iter().map(attempt_view).collect(),
@@ -403,23 +475,17 @@ fn view(found: &RequestRecord) -> QueuedRequestView {
 }
 
 fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
-    let (outcome, status, error) = match &attempt.end {
-        AttemptEnd::Status(status) | AttemptEnd::RetryAfter { status, .. } => ("Status", Some(*status), None),
-        AttemptEnd::Redirected { status, error } => ("Status", Some(*status), Some(redact_query(error))),
-        AttemptEnd::TimedOut => ("TimedOut", None, None),
-        AttemptEnd::Failed(error) => ("Failed", None, Some(error.clone())),
-        AttemptEnd::Returned => ("Returned", None, None),
-        AttemptEnd::PeerLost => ("GatewayLost", None, None),
-        AttemptEnd::NoCallback => ("NoCallback", None, None),
-        AttemptEnd::CallbackFailed => ("CallbackFailed", None, None),
-        AttemptEnd::CalledBack => ("CalledBack", None, None),
+    let error = match &attempt.end {
+        AttemptEnd::Redirected { error, .. } => Some(redact_query(error)),
+        AttemptEnd::Failed(error) => Some(error.clone()),
+        _ => None,
     };
     AttemptView {
         try_number: attempt.try_number,
         started_at: time(attempt.started_ms),
         ended_at: time(attempt.ended_ms),
-        outcome,
-        status,
+        outcome: outcome_name(&attempt.end),
+        status: attempt.end.status(),
         error,
         retry_after_seconds: match attempt.end {
             AttemptEnd::RetryAfter { delay_ms, .. } => Some(delay_ms.div_ceil(1000)),
@@ -428,11 +494,12 @@ fn attempt_view(attempt: &AttemptRecord) -> AttemptView {
     }
 }
 
-fn request_view(stored: RequestPayload) -> RequestView {
+/// The body of a callback is the result of a call, which only its caller may read.
+fn request_view(stored: RequestPayload, is_callback: bool) -> RequestView {
     let (body_bytes, body) = match &stored.body {
         request::QueuedBody::Inline(bytes) => {
             let start = &bytes[..bytes.len().min(BODY_SHOWN)];
-            (bytes.len() as u64, std::str::from_utf8(start).ok().map(str::to_owned))
+            (bytes.len() as u64, std::str::from_utf8(start).ok().filter(|_| !is_callback).map(str::to_owned))
         }
         request::QueuedBody::File(file) => (file.bytes, None),
     };

@@ -10,11 +10,13 @@ use slimfaas_proxy::router::allow;
 
 use super::access::Audience;
 use super::assets::DashboardFile;
+use super::calls::CallRoute;
 use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
 use super::{
-    Api, access, agents, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status, store, wake,
+    Api, access, agents, calls, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status,
+    store, wake,
 };
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
@@ -38,6 +40,7 @@ pub(super) enum ApiRoute<'a> {
     WakeAll,
     Wake { name: &'a str },
     QueuedRequest { id: &'a str },
+    Call(CallRoute<'a>),
     Queue(QueueRoute<'a>),
     DeadLetters(DeadLetterRoute<'a>),
     Job(JobRoute<'a>),
@@ -71,6 +74,8 @@ impl<'a> ApiRoute<'a> {
             ["status-function", name, "history"] => (READ, Self::History { name }),
             ["status-function", name, "logs"] => (READ, Self::Logs { name }),
             ["wake-function", name] => ("GET, POST", Self::Wake { name }),
+            ["async-calls", call] => ("GET, HEAD, DELETE", Self::Call(CallRoute { call, is_result: false })),
+            ["async-calls", call, "result"] => (READ, Self::Call(CallRoute { call, is_result: true })),
             ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
             ["async-functions", name, ref rest @ ..] => {
                 return queue::route(method, name, rest, target.query()).map(Self::Queue);
@@ -95,7 +100,7 @@ impl<'a> ApiRoute<'a> {
             | Self::History { .. }
             | Self::QueuedRequest { .. } => false,
             Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
-            Self::AgentReport | Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) => true,
+            Self::AgentReport | Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) | Self::Call(_) => true,
             Self::Queue(route) => route.action.needs_administrator(),
             Self::Job(route) => route.action.needs_administrator(),
         }
@@ -170,6 +175,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
             queue::answer(api, &function, route).await
         }
         // Boxed to keep the future of other routes small.
+        ApiRoute::Call(route) => Box::pin(calls::answer(api, &request, route)).await,
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
         ApiRoute::DeadLetters(route) => return Box::pin(dead_letters::serve(api, request, route)).await,
         ApiRoute::AgentReport => return Box::pin(agents::serve(api, request)).await,

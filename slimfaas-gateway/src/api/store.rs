@@ -44,7 +44,7 @@ pub(super) async fn backup(admin: &StoreAdmin) -> Result<Response<Body>, Rejecti
 }
 
 /// Writes a response body from a blocking thread.
-pub(super) struct ChunkWriter(pub(super) mpsc::Sender<Bytes>);
+struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use slimfaas_config::Config;
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
+use slimfaas_proxy::Gateway;
 use slimfaas_proxy::deliver::{Deliveries, Delivery};
 use slimfaas_runtime::metrics::Instruments;
 use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
@@ -31,7 +32,7 @@ use crate::openapi::ApiDocuments;
 use crate::queue::intake::QueueIntake;
 use crate::queue::stats::AsyncStats;
 use crate::queue::worker::QueueWorker;
-use crate::queue::{evictions, removed};
+use crate::queue::{cron, evictions, removed};
 use crate::store_admin;
 
 /// Time with an empty peer list after which a gateway without a log assumes that it is alone.
@@ -174,7 +175,7 @@ impl Asynchronous {
     /// first.
     pub(super) async fn run(
         self,
-        table: Arc<Table>,
+        gateway: Arc<Gateway>,
         wake: Arc<dyn Wake>,
         cores: Vec<mpsc::UnboundedSender<Delivery>>,
         (readiness, blocker): (Readiness, ReadinessBlocker),
@@ -182,6 +183,7 @@ impl Asynchronous {
         end: drain::Watch,
     ) {
         let Self { store, stats, bodies, documents, store_worker, bodies_worker, effects, listed, .. } = self;
+        let (table, memory) = (Arc::clone(&gateway.table), Arc::clone(&gateway.body_memory));
         let (stop, stopped) = watch::channel(false);
 
         // 1. Start the storage, and what only depends on it.
@@ -193,12 +195,13 @@ impl Asynchronous {
             tasks.spawn_on(documents.collect(), &self.control),
             tasks.spawn(evictions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(&table))),
+            tasks.spawn_on(cron::run(store.clone(), Arc::clone(&table), Arc::clone(&stats)), &self.control),
             tasks.spawn(log_unreached(self.unreached)),
             tasks.spawn(self.readiness_worker.run(readiness, blocker)),
         ];
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
-        let worker = QueueWorker::new(store, bodies.clone(), table, wake, cores, stats);
+        let worker = QueueWorker::new(store, bodies.clone(), memory, table, wake, cores, stats);
         while_running(&mut tasks, worker.run(effects, leaving, end)).await;
 
         // 3. Hand over the bodies that the remaining nodes lack.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_config::Config;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::status::ProblemKind;
@@ -87,7 +87,9 @@ impl StoreBacklog {
             return false;
         }
         let is_deliverable = |queue: &FunctionQueue| {
-            queue.pending() > 0 && !queue.paused && self.table.view().function(&queue.id).is_some()
+            let has_receiver =
+                queue.id.is_part(StoredPart::Callbacks) || self.table.view().function(&queue.id).is_some();
+            queue.pending() > 0 && !queue.paused && has_receiver
         };
         self.store.queues().iter().any(is_deliverable) || self.jobs().await.runs.values().any(is_only_stored)
     }
@@ -96,9 +98,10 @@ impl StoreBacklog {
     pub(super) async fn log(&self) {
         let JobsView { runs, schedules } = self.jobs().await;
         let mut left: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
-        for queue in self.store.queues().into_iter().filter(|queue| queue.pending() + queue.dead > 0) {
+        for queue in self.store.queues().into_iter().filter(|queue| queue.pending() + queue.deferred() + queue.dead > 0)
+        {
             let work = left.entry(queue.id.clone()).or_default();
-            (work.requests, work.dead_letters) = (queue.pending(), queue.dead);
+            (work.requests, work.dead_letters) = (queue.pending() + queue.deferred(), queue.dead);
         }
         for run in runs.into_values().filter(is_only_stored) {
             left.entry(run.job).or_default().job_runs += 1;

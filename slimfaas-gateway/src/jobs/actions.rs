@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::cron::Cron;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
 use slimfaas_runtime::clock::Instant;
@@ -182,7 +182,7 @@ pub(crate) fn for_schedules(
     let mut actions = ScheduleActions::default();
     let added = configured.iter().filter(|(id, _)| !view.schedules.contains_key(id));
     actions.commands.extend(added.map(|(id, (job, _))| JobCommand::See { id: *id, job: (*job).clone() }));
-    for (id, known) in &view.schedules {
+    for (id, known) in view.schedules.iter().filter(|(_, known)| !known.job.is_part(StoredPart::Schedules)) {
         let is_configured = known.spec.is_empty();
         let request = match configured.get(id) {
             Some((_, request)) => (*request).clone(),
@@ -192,17 +192,27 @@ pub(crate) fn for_schedules(
                 continue;
             }
         };
-        // Invalid expressions were rejected before they were stored.
-        let Ok(cron) = Cron::parse(&request.schedule, request.time_zone.as_deref()) else { continue };
-        let last = i64::try_from(known.last_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or(now);
-        let coming = cron.next(now.max(last));
+        let (due, coming) = instants(&request.schedule, request.time_zone.as_deref(), known.last_ms, now);
         actions.next = [actions.next, coming].into_iter().flatten().min();
-        if let Some(planned_ms) = cron.last(last, now).and_then(|due| u64::try_from(due.timestamp_millis()).ok()) {
+        if let Some(planned_ms) = due {
             let (schedule, job) = (*id, known.job.clone());
             actions.due.push(DueSchedule { schedule, job, planned_ms, request, is_configured });
         }
     }
     actions
+}
+
+/// Returns the last instant of a schedule after `last_ms` that has passed, in Unix milliseconds, and its next one.
+pub(crate) fn instants(
+    cron: &str,
+    zone: Option<&str>,
+    last_ms: u64,
+    now: DateTime<Utc>,
+) -> (Option<u64>, Option<DateTime<Utc>>) {
+    // Invalid expressions were rejected before they were stored.
+    let Ok(cron) = Cron::parse(cron, zone) else { return (None, None) };
+    let last = i64::try_from(last_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or(now);
+    (cron.last(last, now).and_then(|due| u64::try_from(due.timestamp_millis()).ok()), cron.next(now.max(last)))
 }
 
 /// The schedules of definitions.
@@ -398,7 +408,12 @@ mod tests {
         let jobs = BTreeMap::from([(job(), Arc::new(spec))]);
         let (own, asked, gone) = (ScheduleId(own.id), ScheduleId([2; 16]), ScheduleId([3; 16]));
         let text = Bytes::from(serde_json::to_string(&request).unwrap());
-        let known = |last: &str, spec: &Bytes| JobSchedule { job: job(), last_ms: ms(last), spec: spec.clone() };
+        let known = |last: &str, spec: &Bytes| JobSchedule {
+            job: job(),
+            last_ms: ms(last),
+            spec: spec.clone(),
+            last_work: None,
+        };
         let now = at("2026-03-03T01:00:00Z");
         let actions = for_schedules(&JobsView::default(), &jobs, true, now);
         let see = JobCommand::See { id: own, job: job() };

@@ -11,7 +11,7 @@ use slimfaas_model::job::RunSpec;
 use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
-use slimfaas_store::state::queue::command::{Command, Reply};
+use slimfaas_store::state::queue::command::{Command, Reply, ScheduledWork};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::cluster::jobs::{JobError, RunName, RunToStart};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
@@ -36,9 +36,9 @@ impl From<StoreError> for RetryLater {
     }
 }
 
-pub(super) async fn propose(jobs: &Jobs, command: JobCommand) -> Result<(), RetryLater> {
+pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLater> {
     let ending = EndingRun::of(jobs, &command).await;
-    match jobs.store.propose(Command::Job(command.clone()), PROPOSE_TIMEOUT).await? {
+    match jobs.store.propose(command.clone(), PROPOSE_TIMEOUT).await? {
         Reply::Done => {
             record(jobs, &command);
             if let Some(run) = ending {
@@ -46,18 +46,33 @@ pub(super) async fn propose(jobs: &Jobs, command: JobCommand) -> Result<(), Retr
             }
             Ok(())
         }
-        // The log has changed since this was decided.
-        Reply::Stale | Reply::Changed { .. } => Ok(()),
+        Reply::Skipped => {
+            jobs.stats.skipped.add(1, &[]);
+            if let Command::Tick { work: ScheduledWork::Run(run), .. } = &command {
+                tracing::info!(job = %run.job, "skipped a scheduled run: the last one is unfinished");
+            }
+            Ok(())
+        }
         Reply::Refused(limit) => {
             tracing::warn!(limit = limit.as_str(), "too many queued runs; will retry the schedule");
             Err(RetryLater)
         }
+        // The log has changed since this was decided.
+        _ => Ok(()),
     }
 }
 
 /// Logs and counts a change that was applied.
-fn record(jobs: &Jobs, command: &JobCommand) {
+fn record(jobs: &Jobs, command: &Command) {
     let stats = &jobs.stats;
+    let command = match command {
+        Command::Job(JobCommand::Fire { run: Some(run), .. }) | Command::Tick { work: ScheduledWork::Run(run), .. } => {
+            stats.fired.add(1, &[]);
+            return tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
+        }
+        Command::Job(command) => command,
+        _ => return,
+    };
     match command {
         JobCommand::Start { id, .. } => tracing::info!(run = %id, "started a run"),
         JobCommand::Finish { id, end: RunEnd::Succeeded } => {
@@ -67,10 +82,6 @@ fn record(jobs: &Jobs, command: &JobCommand) {
         JobCommand::Finish { id, end: RunEnd::Failed(reason) } => {
             stats.ended.add(1, &[outcome("failed")]);
             tracing::info!(run = %id, reason, "run failed");
-        }
-        JobCommand::Fire { run: Some(run), .. } => {
-            stats.fired.add(1, &[]);
-            tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
         }
         JobCommand::Adopt { id, job, .. } => {
             tracing::info!(%job, run = %id, "adopted a run that exists in the cluster but not in the store");
@@ -139,10 +150,10 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     let (id, job) = (name.id, name.job.clone());
     let start = RunToStart { name, spec, queued_ms: run.queued_ms, started_ms: at_ms };
     match jobs.runner.create(&start).await {
-        Ok(()) => propose(jobs, JobCommand::Created { id }).await,
+        Ok(()) => propose(jobs, Command::Job(JobCommand::Created { id })).await,
         Err(JobError::Refused(reason)) => {
             tracing::warn!(%job, run = %id, reason, "the cluster rejected a run; it has failed");
-            propose(jobs, JobCommand::Finish { id, end: RunEnd::failed(&reason) }).await
+            propose(jobs, Command::Job(JobCommand::Finish { id, end: RunEnd::failed(&reason) })).await
         }
         Err(error) => {
             tracing::warn!(%job, run = %id, %error, "failed to create a run; will retry");
@@ -154,11 +165,11 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
 /// A run that is gone from the cluster has failed, or can be forgotten.
 async fn check(jobs: &Jobs, name: &RunName, has_ended: bool) -> Result<(), RetryLater> {
     match jobs.runner.exists(name).await {
-        Ok(false) if has_ended => propose(jobs, JobCommand::Forget { id: name.id }).await,
+        Ok(false) if has_ended => propose(jobs, Command::Job(JobCommand::Forget { id: name.id })).await,
         Ok(false) => {
             tracing::warn!(job = %name.job, run = %name.id, "run vanished from the cluster; it has failed");
             let end = RunEnd::failed("the run vanished from the cluster: it was deleted, or its process was lost");
-            propose(jobs, JobCommand::Finish { id: name.id, end }).await
+            propose(jobs, Command::Job(JobCommand::Finish { id: name.id, end })).await
         }
         // If it exists, the watch will show it.
         Ok(true) | Err(_) => Err(RetryLater),
@@ -176,8 +187,8 @@ struct EndingRun {
 
 impl EndingRun {
     /// Captures the run that `command` ends. Returns `None` for other commands, and for runs without a trace.
-    async fn of(jobs: &Jobs, command: &JobCommand) -> Option<Self> {
-        let JobCommand::Finish { id, end } = command else { return None };
+    async fn of(jobs: &Jobs, command: &Command) -> Option<Self> {
+        let Command::Job(JobCommand::Finish { id, end }) = command else { return None };
         jobs.tracer.as_ref()?;
         let spec = spec_of(jobs, *id).await.ok()??;
         let run = jobs.store.read_async(Store::jobs).await.ok()?.runs.remove(id)?;

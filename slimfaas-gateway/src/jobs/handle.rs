@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::RngCore;
 use slimfaas_config::JobLimits;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
 use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
+use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::{Command, Limit, Reply};
-use slimfaas_store::{Entropy, Store, StoreError};
+use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
+use slimfaas_store::{Store, StoreError};
 use slimfaas_table::Table;
 use slimfaas_table::cluster::Cluster;
 use slimfaas_table::cluster::jobs::JobRunner;
@@ -23,6 +24,7 @@ use super::definitions::Definitions;
 use super::resolve::Requester;
 use super::stats::JobStats;
 use super::trace;
+use crate::queue::options::random;
 
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,9 +64,27 @@ pub enum JobsError {
     /// The encoded spec exceeds this many bytes.
     #[error("the stored spec would exceed {0} bytes")]
     TooLarge(u64),
+    /// The idempotency key belongs to a different request.
+    #[error("the idempotency key was used for another request")]
+    KeyReused,
     /// The proposal failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// A run or a schedule that a majority has on its disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stored<T> {
+    /// Its id.
+    pub id: T,
+    /// An earlier request with the same idempotency key has stored it.
+    pub is_replayed: bool,
+}
+
+impl<T> Stored<T> {
+    fn of(new: T, earlier: Option<T>) -> Self {
+        Self { is_replayed: earlier.is_some(), id: earlier.unwrap_or(new) }
+    }
 }
 
 impl Jobs {
@@ -79,13 +99,14 @@ impl Jobs {
         spec: RunSpec,
         requester: Requester,
         sender: Option<TraceContext>,
-    ) -> Result<RunId, JobsError> {
+        key: Option<IdempotencyKey>,
+    ) -> Result<Stored<RunId>, JobsError> {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
-        let stored = self.propose(JobCommand::Run(run)).await;
+        let stored = self.store_once(JobCommand::Run(run), key).await;
         let counter = if stored.is_ok() { &self.stats.asked } else { &self.stats.refused };
         counter.add(1, &[]);
-        stored.map(|_reply| id)
+        stored.map(|earlier| Stored::of(id, earlier.map(RunId)))
     }
 
     /// Deletes a run, and returns whether it existed.
@@ -94,7 +115,7 @@ impl Jobs {
     ///
     /// Fails if the proposal fails.
     pub async fn delete(&self, id: RunId) -> Result<bool, JobsError> {
-        Ok(self.propose(JobCommand::Delete { id }).await? == Reply::Done)
+        Ok(self.propose(Command::Job(JobCommand::Delete { id })).await? == Reply::Done)
     }
 
     /// Stores a schedule, and returns its id once a majority has it on its disks.
@@ -107,17 +128,18 @@ impl Jobs {
         job: &FunctionId,
         request: &ScheduleRequest,
         requester: Requester,
-    ) -> Result<ScheduleId, JobsError> {
-        let (id, spec) = (ScheduleId::new(clock::unix_millis(), entropy()), self.encoded(request)?);
+        key: Option<IdempotencyKey>,
+    ) -> Result<Stored<ScheduleId>, JobsError> {
+        let (id, spec) = (ScheduleId::new(clock::unix_millis(), random()), self.encoded(request)?);
         let job_max = requester.share(self.limits.schedules_per_job);
         let total_max = requester.share(self.limits.schedules.min(fitting(&spec, self.spec_bytes / 4)));
-        self.propose(JobCommand::Schedule { id, job: job.clone(), spec, job_max, total_max }).await?;
-        Ok(id)
+        let earlier = self.store_once(JobCommand::Schedule { id, job: job.clone(), spec, job_max, total_max }, key);
+        Ok(Stored::of(id, earlier.await?.map(ScheduleId)))
     }
 
     /// Deletes a schedule, and returns whether it existed.
     pub(crate) async fn unschedule(&self, id: ScheduleId) -> Result<bool, JobsError> {
-        Ok(self.propose(JobCommand::Unschedule { id }).await? == Reply::Done)
+        Ok(self.propose(Command::Job(JobCommand::Unschedule { id })).await? == Reply::Done)
     }
 
     pub(super) fn new_run(
@@ -127,7 +149,7 @@ impl Jobs {
         requester: Requester,
         sender: impl FnOnce(RunId) -> Option<TraceContext>,
     ) -> Result<NewRun, JobsError> {
-        let id = RunId::new(clock::unix_millis(), entropy());
+        let id = RunId::new(clock::unix_millis(), random());
         if let Some(sender) = sender(id) {
             trace::store(&mut spec, &sender);
         }
@@ -149,8 +171,24 @@ impl Jobs {
         if text.len() as u64 > limit { Err(JobsError::TooLarge(limit)) } else { Ok(text.into()) }
     }
 
-    async fn propose(&self, command: JobCommand) -> Result<Reply, JobsError> {
-        match self.store.propose(Command::Job(command), TIMEOUT).await? {
+    /// Stores a run or a schedule. Returns the id of an earlier one with this key, which is ignored during an upgrade.
+    async fn store_once(
+        &self,
+        command: JobCommand,
+        key: Option<IdempotencyKey>,
+    ) -> Result<Option<[u8; 16]>, JobsError> {
+        let command = match key {
+            Some(key) if self.store.reaches_version(VERSION_DURABLE_CALLS, TIMEOUT).await? => {
+                Command::KeyedJob { key, command }
+            }
+            _ => Command::Job(command),
+        };
+        Ok(if let Reply::Duplicate { id, .. } = self.propose(command).await? { Some(id) } else { None })
+    }
+
+    async fn propose(&self, command: Command) -> Result<Reply, JobsError> {
+        match self.store.propose(command, TIMEOUT).await? {
+            Reply::KeyReused => Err(JobsError::KeyReused),
             Reply::Refused(limit) => Err(JobsError::Full(limit)),
             reply => Ok(reply),
         }
@@ -172,12 +210,6 @@ impl Requester {
 /// take `bytes / n` at most, which bounds the total on all nodes alike.
 fn fitting(spec: &[u8], bytes: u64) -> u32 {
     u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES)).unwrap_or(u32::MAX).max(1)
-}
-
-fn entropy() -> [u8; 10] {
-    let mut entropy = [0; 10];
-    Entropy.fill_bytes(&mut entropy);
-    entropy
 }
 
 #[cfg(test)]

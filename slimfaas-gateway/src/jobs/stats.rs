@@ -14,6 +14,7 @@ pub struct JobStats {
     pub(super) refused: Counter<u64>,
     pub(super) ended: Counter<u64>,
     pub(super) fired: Counter<u64>,
+    pub(super) skipped: Counter<u64>,
     pub(super) not_taken: Counter<u64>,
 }
 
@@ -34,6 +35,10 @@ impl JobStats {
             fired: instruments.counter(
                 "slimfaas_job_schedules_fired_total",
                 "Runs that schedules created while this gateway was the leader.",
+            ),
+            skipped: instruments.counter(
+                "slimfaas_job_schedules_skipped_total",
+                "Instants that schedules skipped because of their concurrency policy, while this gateway was the leader.",
             ),
             not_taken: instruments.counter(
                 "slimfaas_job_runs_not_taken_total",

@@ -193,7 +193,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
         time_zone: Some("Europe/Paris".to_owned()),
         ..ScheduleRequest::default()
     };
-    fixture.jobs(&leader).schedule(&job, &asked, Requester::Inside).await.unwrap();
+    fixture.jobs(&leader).schedule(&job, &asked, Requester::Inside, None).await.unwrap();
     let store = fixture.stores.store(&leader);
     until("both schedules are known", || store.jobs().unwrap().schedules.len() == 2).await;
     // The worker sleeps until the firing according to the old clock, and must notice the new one.
@@ -206,7 +206,7 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     until("the log time follows the wall clock", has_jumped).await;
     // Any change wakes the worker; here a schedule that does not fire.
     let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
-    fixture.jobs(&leader).schedule(&job, &far, Requester::Inside).await.unwrap();
+    fixture.jobs(&leader).schedule(&job, &far, Requester::Inside, None).await.unwrap();
     let wait = planned + chrono::TimeDelta::milliseconds(kill_after_ms) - clock::utc();
     tokio::time::sleep(wait.to_std().unwrap_or_default()).await;
     fixture.kill(&leader).await;
@@ -254,7 +254,7 @@ async fn limits_concurrent_log_streams() {
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
     let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
-    let id = jobs.run(&job, spec, Requester::Inside, None).await.unwrap();
+    let id = jobs.run(&job, spec, Requester::Inside, None, None).await.unwrap().id;
     let is_running = || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id));
     until("it runs", is_running).await;
     let (logs, streamer) = logs::channel();
@@ -300,7 +300,7 @@ async fn missed_instants_fire_once() {
     clock::simulate_utc(clock::now(), at("2026-01-05T12:00:00Z"));
     let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
     let leader = fixture.stores.leader().await;
-    fixture.jobs(&leader).schedule(&FunctionId::new("default", "report"), &far, Requester::Inside).await.unwrap();
+    fixture.jobs(&leader).schedule(&FunctionId::new("default", "report"), &far, Requester::Inside, None).await.unwrap();
     until("it has fired", || store.jobs().unwrap().runs.len() == 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = store.jobs().unwrap();
@@ -320,7 +320,7 @@ async fn a_run_starts_after_a_panic_of_the_first_attempt() {
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
     let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
-    let id = jobs.run(&job, spec, Requester::Inside, None).await.unwrap();
+    let id = jobs.run(&job, spec, Requester::Inside, None, None).await.unwrap().id;
     until("it has run", || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id))).await;
     assert!(runner.has_panicked.load(Ordering::Relaxed));
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use futures::future::join_all;
+use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
@@ -14,6 +15,8 @@ use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
+use slimfaas_store::state::queue::command::{Command, ScheduledWork};
+use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Role, Store, StoreError};
 use slimfaas_table::cluster::jobs::{ClusterJobs, RunName};
 use slimfaas_table::cluster::seen_runs::SeenRuns;
@@ -51,7 +54,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::fro
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest sleep, so that a change of the wall clock is noticed.
-const SLEEP_MAX: Duration = Duration::from_secs(30);
+pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of concurrent requests to the cluster.
 const REQUESTS_MAX: usize = 16;
@@ -134,9 +137,9 @@ impl JobsWorker {
         if store.is_time_settled() {
             let defined = self.jobs.definitions.all();
             let specs = defined.into_iter().map(|(id, definition)| (id, definition.spec)).collect();
-            let now = self.now();
+            let now = schedule_time(&store);
             let schedules = actions::for_schedules(&view, &specs, self.jobs.definitions.is_complete(), now);
-            commands.extend(schedules.commands);
+            commands.extend(schedules.commands.into_iter().map(Command::Job));
             commands.extend(schedules.due.into_iter().filter_map(|due| self.fire(due)));
             sleep = schedules.next.map_or(SLEEP_MAX, |next| (next - now).to_std().unwrap_or_default()).min(SLEEP_MAX);
         }
@@ -146,7 +149,7 @@ impl JobsWorker {
             let actions = self.for_runs(&view, &seen);
             let expiry = actions.next_expiry_ms.map(|at| Duration::from_millis(at.saturating_sub(store.time_ms())));
             sleep = sleep.min(expiry.unwrap_or(SLEEP_MAX)).min(self.sleep_for_runs());
-            commands.extend(actions.commands);
+            commands.extend(actions.commands.into_iter().map(Command::Job));
             for (id, action) in actions.requests {
                 self.request(id, action, &view, &seen);
             }
@@ -154,13 +157,6 @@ impl JobsWorker {
         let proposals = commands.into_iter().map(|command| propose(&self.jobs, command));
         let has_failed = join_all(proposals).await.into_iter().any(|done| done.is_err());
         Ok(if has_failed { RETRY_DELAY } else { sleep.max(Duration::from_millis(1)) })
-    }
-
-    /// The wall clock, but never ahead of the log time: the log would reject an instant in its future, and the missed
-    /// instants before it would not fire.
-    fn now(&self) -> DateTime<Utc> {
-        let log = i64::try_from(self.jobs.store.time_ms()).ok().and_then(DateTime::from_timestamp_millis);
-        log.map_or_else(clock::utc, |log| log.min(clock::utc()))
     }
 
     fn for_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> RunActions {
@@ -262,13 +258,13 @@ impl JobsWorker {
         (blocked, without)
     }
 
-    fn fire(&self, due: DueSchedule) -> Option<JobCommand> {
+    fn fire(&self, due: DueSchedule) -> Option<Command> {
         let DueSchedule { schedule, job, planned_ms, request, is_configured } = due;
         let Some(definition) = self.jobs.definitions.find(&job) else {
             // The job may be in the part of the definitions that is not known yet.
             return self.jobs.definitions.is_complete().then(|| {
                 tracing::warn!(%job, "skipping a scheduled run: the job is not defined");
-                JobCommand::Fire { schedule, planned_ms, run: None }
+                Command::Job(JobCommand::Fire { schedule, planned_ms, run: None })
             });
         };
         // The requester of a schedule is not stored. What callers from outside may set was checked when it was stored.
@@ -285,7 +281,14 @@ impl JobsWorker {
         if let Err(error) = &run {
             tracing::warn!(%job, error, "skipping a scheduled run: its spec is no longer valid");
         }
-        Some(JobCommand::Fire { schedule, planned_ms, run: run.ok() })
+        let is_exclusive = request.concurrency_policy == Some(ConcurrencyPolicy::Forbid)
+            && self.jobs.store.version() >= VERSION_DURABLE_CALLS;
+        Some(match run {
+            Ok(run) if is_exclusive => {
+                Command::Tick { schedule, planned_ms, is_exclusive, work: ScheduledWork::Run(run) }
+            }
+            run => Command::Job(JobCommand::Fire { schedule, planned_ms, run: run.ok() }),
+        })
     }
 
     /// Sends a request to the cluster, unless it was sent a moment ago or too many are in progress. The next pass
@@ -334,6 +337,13 @@ impl JobsWorker {
         let pause = first.saturating_mul(1 << times.min(16)).min(longest);
         self.failed.insert(id, (times + 1, clock::now() + pause));
     }
+}
+
+/// The wall clock, but never ahead of the log time: the log would reject an instant in its future, and the missed
+/// instants before it would not fire.
+pub(crate) fn schedule_time(store: &Store) -> DateTime<Utc> {
+    let log = i64::try_from(store.time_ms()).ok().and_then(DateTime::from_timestamp_millis);
+    log.map_or_else(clock::utc, |log| log.min(clock::utc()))
 }
 
 /// Everything that a pass depends on.

@@ -55,6 +55,8 @@ pub(super) struct ApiDocument {
     /// Path items, keyed by the path that the function receives. Only operations, parameters and descriptions remain.
     pub(super) paths: Object,
     pub(super) components: Object,
+    /// The function keeps results, so its operations are described as asynchronous calls too.
+    pub(super) has_results: bool,
 }
 
 impl ApiDocument {
@@ -105,7 +107,7 @@ impl ApiDocument {
                 paths.insert(full, path_item(item, &components, &document["security"], budget));
             }
         }
-        let mut document = Self { dialect, title, paths, components };
+        let mut document = Self { dialect, title, paths, components, has_results: false };
         document.name_subtypes(budget);
         document.resolve(budget);
         if budget.is_exhausted() {

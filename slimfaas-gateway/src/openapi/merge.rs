@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::document::{ApiDocument, Dialect};
+use super::durable;
 use super::parts::{Object, Part, references};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
@@ -40,6 +41,7 @@ struct Merged {
     dialect: Dialect,
     functions: Vec<Contribution>,
     missing: Object,
+    has_results: bool,
     bytes: usize,
 }
 
@@ -56,7 +58,7 @@ struct Contribution {
 
 impl Merged {
     fn new(dialect: Dialect) -> Self {
-        Self { dialect, functions: Vec::new(), missing: Object::new(), bytes: 0 }
+        Self { dialect, functions: Vec::new(), missing: Object::new(), has_results: false, bytes: 0 }
     }
 
     /// Adds a function's operations under its route on the gateway.
@@ -65,8 +67,14 @@ impl Merged {
             document.upgrade();
         }
         rename(name, &mut document);
-        let paths = document.paths.into_iter().map(|(path, item)| (format!("/function/{name}{path}"), item));
-        let paths = members(paths.collect::<Object>());
+        self.has_results |= document.has_results;
+        // One at a time, since the parsed document may take all the memory that it is allowed.
+        let paths = document.paths.into_iter().map(|(path, item)| {
+            let queued =
+                document.has_results.then(|| (format!("/async-function/{name}{path}"), durable::queued(&item)));
+            members(queued.into_iter().chain([(format!("/function/{name}{path}"), item)]).collect::<Object>())
+        });
+        let paths = paths.collect::<Vec<_>>().join(",");
         let components = document.components.into_iter().filter_map(|(section, content)| {
             let Value::Object(content) = content else { return None };
             let named = content.into_iter().map(|(component, value)| (component_name(name, &component), value));
@@ -89,7 +97,13 @@ impl Merged {
         self.missing.insert(name.to_owned(), reason.into());
     }
 
-    fn into_text(self) -> String {
+    fn into_text(mut self) -> String {
+        if self.has_results {
+            let (paths, sections) = durable::shared();
+            let components = sections.into_iter().map(|(section, content)| (section, members(content))).collect();
+            let (name, title) = (durable::TAG.to_owned(), "Status and results of asynchronous calls".to_owned());
+            self.functions.push(Contribution { name, title, paths: members(paths), components, bytes: 0 });
+        }
         let tags = self.functions.iter().map(|function| json!({"name": function.name, "description": function.title}));
         let mut rest = json!({
             "info": {"title": "Functions", "version": env!("CARGO_PKG_VERSION")},

@@ -15,24 +15,29 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::request::{BodyFile, QueuedBody};
-use slimfaas_model::spec::CallPolicy;
+use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
-use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture};
+use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, Receipt};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_runtime::clock;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
+use slimfaas_store::state::queue::call::{CallOptions, KEY_BYTES, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
-use slimfaas_store::state::queue::request::{LogPosition, Policy, RETRIES_MAX};
+use slimfaas_store::state::queue::request::LogPosition;
+use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{REQUEST_OVERHEAD_BYTES, Store, StoreError};
 
+use super::options::{self, policy};
 use super::rejection::store_rejection;
 use crate::queue::stats::AsyncStats;
 
 /// Maximum wait for a majority to store a request. Longer than an election.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum wait for the latest keys to become readable while the queue is full.
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always has room for fewer,
 /// so that a revoked upload leaves room for another one.
@@ -162,7 +167,7 @@ impl IntakeShared {
         }
         let mut own = self.store.queue(function).map_or_else(FunctionUsage::default, |queue| FunctionUsage {
             pending: queue.pending(),
-            requests: queue.pending() + queue.dead,
+            requests: queue.pending() + queue.deferred() + queue.dead,
             bytes: queue.bytes,
         });
         own.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
@@ -173,14 +178,20 @@ impl IntakeShared {
 
     /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of the result exists,
     /// as in the store's queue of proposals after the client has disconnected.
-    fn admit(self: &Arc<Self>, request: Accepted, file: Option<BodyFile>) -> Result<Bytes, Rejection> {
-        let (inline_bytes, file_bytes) = (request.body.len() as u64, file.map_or(0, |file| file.bytes));
-        let encoded = request.head.with_body(&file.map_or(QueuedBody::Inline(request.body), QueuedBody::File));
+    fn admit(self: &Arc<Self>, function: FunctionId, head: PayloadHead, body: &QueuedBody) -> Result<Bytes, Rejection> {
+        let (inline_bytes, file_bytes) = match body {
+            QueuedBody::Inline(bytes) => (bytes.len() as u64, 0),
+            QueuedBody::File(file) => (0, file.bytes),
+        };
+        let encoded = head.with_body(body);
         let limit = self.body_bytes_max(encoded.len() as u64 - inline_bytes);
         if inline_bytes + file_bytes > limit {
             return Err(Rejection::BodyTooLarge { limit });
         }
-        let (function, bytes) = (request.function.id.clone(), encoded.len() as u64 + REQUEST_OVERHEAD_BYTES);
+        if !self.store.has_room(inline_bytes) {
+            return Err(Rejection::StorageFull);
+        }
+        let bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
         self.check_limits(&proposing, &function, bytes + file_bytes)?;
         proposing.total += bytes;
@@ -195,28 +206,84 @@ impl IntakeShared {
         self.uploading.set_limit(self.quota().total_bytes.saturating_sub(stored));
     }
 
-    /// Stores a request, and returns its id.
+    /// Checks the limits of a durable call that are known before it is proposed.
+    fn check_retained(&self, function: &FunctionId, options: &CallOptions) -> Result<(), Rejection> {
+        let (queue, quota) = (self.store.queue(function).unwrap_or_default(), self.quota());
+        let is_delayed = options.start != Start::Now;
+        let is_full = |kind| queue.retained_room(kind, &quota, self.store.totals().1) < KEY_BYTES;
+        let limit = if is_delayed && queue.deferred() >= quota.function_requests {
+            Limit::FunctionDeferred
+        } else if options.retention(is_delayed).is_some_and(is_full) {
+            Limit::FunctionRetained
+        } else {
+            let callbacks = options.callback.as_ref().map(|callback| &callback.queue);
+            return callbacks.map_or(Ok(()), |queue| self.has_room(queue, 0, 0));
+        };
+        Err(Rejection::QueueFull { limit: limit.as_str() })
+    }
+
+    /// Returns the options that the cluster supports. During an upgrade a key is only forwarded, as older gateways do.
+    async fn supported(&self, options: Box<CallOptions>) -> Result<Option<Box<CallOptions>>, Rejection> {
+        if self.store.version() >= VERSION_DURABLE_CALLS {
+            return Ok(Some(options));
+        }
+        self.store.check_accepting().map_err(store_rejection)?;
+        if self.store.reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT).await.map_err(store_rejection)? {
+            return Ok(Some(options));
+        }
+        (CallOptions { key: None, ..*options } == CallOptions::default())
+            .then_some(None)
+            .ok_or(Rejection::UpgradePending)
+    }
+
+    /// Stores a request, unless one with its idempotency key was stored before.
     async fn propose(
         self: &Arc<Self>,
         id: RequestId,
         request: Accepted,
         file: Option<BodyFile>,
-    ) -> Result<String, NotStored> {
+    ) -> Result<Receipt, NotStored> {
         let rejected = |rejection| NotStored { rejection, is_certain: true };
-        let (function, policy) = (request.function.id.clone(), policy(&request.function.spec.async_calls));
-        let request = self.admit(request, file).map_err(rejected)?;
-        let _counted = request.clone();
-        let enqueue = Enqueue { id, function, policy, request, position: LogPosition::default(), body_file: file };
+        let Accepted { function, head, body, options } = request;
+        let body = file.map_or(QueuedBody::Inline(body), QueuedBody::File);
+        let options = match options::of_call(&self.store, &function, options, &body).await {
+            Some(options) => self.supported(options).await.map_err(rejected)?,
+            None => None,
+        };
+        let (function, policy) = (function.id.clone(), policy(&function.spec.async_calls));
+        let (key, result) = options.as_ref().map(|options| (options.key, options.result)).unwrap_or_default();
+        let retained = options.as_ref().map_or(Ok(()), |options| self.check_retained(&function, options));
+        let admitted = retained.and_then(|()| self.admit(function.clone(), head, &body));
+        drop(body);
         let began = clock::now();
-        match self.store.propose(Command::Enqueue(enqueue), STORE_TIMEOUT).await {
-            Ok(Reply::Done | Reply::Stale | Reply::Changed { .. }) => {
-                self.stats.stored.record(clock::now().saturating_duration_since(began).as_secs_f64(), &[]);
-                Ok(id.to_string())
+        let reply = match (admitted, key) {
+            (Ok(request), _) => {
+                let _counted = request.clone();
+                let enqueue =
+                    Enqueue { id, function, policy, request, position: LogPosition::default(), body_file: file };
+                let command = match options {
+                    Some(options) => Command::Submit { enqueue, options },
+                    None => Command::Enqueue(enqueue),
+                };
+                let failed =
+                    |error| NotStored { is_certain: error != StoreError::Unknown, rejection: store_rejection(error) };
+                self.store.propose(command, STORE_TIMEOUT).await.map_err(failed)?
             }
-            Ok(Reply::Refused(limit)) => Err(rejected(Rejection::QueueFull { limit: limit.as_str() })),
-            Err(error) => {
-                let is_certain = error != StoreError::Unknown;
-                Err(NotStored { rejection: store_rejection(error), is_certain })
+            (Err(rejection), None) => return Err(rejected(rejection)),
+            // A 429 would tell the caller that its call is not stored.
+            (Err(rejection), Some(key)) => {
+                let _stale = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable()).await.is_err();
+                let known = self.store.read_async(move |store| store.known_key(&key)).await;
+                known.ok().flatten().ok_or(rejected(rejection))?
+            }
+        };
+        match reply {
+            Reply::Refused(limit) => Err(rejected(Rejection::QueueFull { limit: limit.as_str() })),
+            Reply::KeyReused => Err(rejected(Rejection::KeyReused)),
+            Reply::Duplicate { id, secret } => Ok(Receipt { id: RequestId(id), secret, is_replayed: true }),
+            Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => {
+                self.stats.stored.record(clock::now().saturating_duration_since(began).as_secs_f64(), &[]);
+                Ok(Receipt { id, secret: result.map(|result| result.secret), is_replayed: false })
             }
         }
     }
@@ -241,7 +308,7 @@ impl Intake for QueueIntake {
         self.0.has_room(function, bytes, 0)
     }
 
-    fn store(&self, request: Accepted) -> IntakeFuture<'_, String> {
+    fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
         Box::pin(
             async move { self.0.propose(self.0.next_id(), request, None).await.map_err(|failure| failure.rejection) },
         )
@@ -255,7 +322,7 @@ impl Intake for QueueIntake {
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>> {
         Box::pin(async move {
             let intake = &self.0;
-            buffer.reserve(UPLOAD_MEMORY_BYTES.max(intake.memory_bytes / UPLOADS_IN_MEMORY)).await?;
+            buffer.reserve(upload_memory(intake.memory_bytes)).await?;
             intake.limit_uploads();
             let grant = buffer.share_of(&intake.uploading, UPLOAD_STEP_BYTES).map_err(exhausted)?;
             let id = intake.next_id();
@@ -279,13 +346,9 @@ impl Intake for QueueIntake {
     }
 }
 
-fn policy(calls: &CallPolicy) -> Policy {
-    let millis = |time: &Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Policy {
-        timeout_ms: millis(&calls.http_timeout),
-        retry_delays_ms: calls.retry_delays.iter().take(RETRIES_MAX).map(millis).collect(),
-        retry_statuses: calls.retry_statuses.iter().take(RETRIES_MAX).copied().collect(),
-    }
+/// Returns the share of one upload in a memory for bodies of this size.
+pub(super) fn upload_memory(memory_bytes: u64) -> u64 {
+    UPLOAD_MEMORY_BYTES.max(memory_bytes / UPLOADS_IN_MEMORY)
 }
 
 struct NotStored {
@@ -320,15 +383,19 @@ impl BodyUpload for Uploading {
         })
     }
 
-    fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, String> {
+    fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
         Box::pin(async move {
             let Self { intake, id, upload, grant, _buffer, .. } = *self;
             grant.holding().hand_on();
             let stored: StoredBody = upload.finish().await.map_err(rejection)?;
             match intake.propose(id, request, Some(stored.file)).await {
-                Ok(id) => {
-                    stored.keep();
-                    Ok(id)
+                Ok(receipt) => {
+                    if receipt.id == id {
+                        stored.keep()
+                    } else {
+                        stored.discard()
+                    }
+                    Ok(receipt)
                 }
                 Err(NotStored { rejection, is_certain }) => {
                     // If the outcome is unknown, a request may name the body.
@@ -384,17 +451,6 @@ fn rejection(error: UploadError) -> Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn policies_are_in_milliseconds() {
-        let calls = CallPolicy {
-            http_timeout: Duration::from_secs(120),
-            retry_delays: vec![Duration::from_secs(2), Duration::from_millis(500)],
-            retry_statuses: vec![500],
-        };
-        let expected = Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 500], retry_statuses: vec![500] };
-        assert_eq!(policy(&calls), expected);
-    }
 
     #[test]
     fn a_function_uses_no_more_than_it_leaves_free() {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
@@ -41,7 +41,8 @@ pub(crate) async fn run(store: Store, table: Arc<Table>) {
 /// Returns the functions that have queued requests but do not exist.
 fn removed(store: &Store, table: &Table) -> BTreeSet<FunctionId> {
     let view = table.view();
-    let queues = store.queues().into_iter().filter(|queue| queue.pending() > 0);
+    let queues =
+        store.queues().into_iter().filter(|queue| queue.pending() > 0 && !queue.id.is_part(StoredPart::Callbacks));
     queues.map(|queue| queue.id).filter(|id| view.function(id).is_none()).collect()
 }
 

@@ -8,6 +8,7 @@ pub struct AsyncStats {
     pub(super) waited: Histogram<f64>,
     pub(super) attempted: Histogram<f64>,
     attempts: Counter<u64>,
+    scheduled: Counter<u64>,
 }
 
 impl AsyncStats {
@@ -29,7 +30,17 @@ impl AsyncStats {
                 "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and use up no attempt.",
                 [],
             ),
+            scheduled: instruments.labelled_counter(
+                "slimfaas_async_scheduled_total",
+                "Instants of functions' schedules while this gateway was the leader, by outcome.",
+                [],
+            ),
         }
+    }
+
+    /// Counts an instant of a schedule as `stored`, `skipped` or `refused`.
+    pub(super) fn count_scheduled(&self, outcome: &'static str) {
+        self.scheduled.add(1, &[KeyValue::new("outcome", outcome)]);
     }
 
     /// Counts an attempt by the class of its status, or as `timeout`, `failed` or `unsent`.

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::queue::stats::AsyncStats;
 use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
 use slimfaas_model::spec::{CONCURRENCY_DEFAULT, ConcurrencyLimits};
 use slimfaas_model::stats::{STATUS_CLASSES, status_class};
-use slimfaas_proxy::deliver::{Content, Delivered, Delivery};
+use slimfaas_proxy::budget::body::BodyMemory;
+use slimfaas_proxy::deliver::{Content, Delivered, Delivery, ResponsePart};
 use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
-use slimfaas_store::bodies::{Bodies, Missing};
-use slimfaas_store::state::queue::command::Command;
+use slimfaas_store::bodies::{Bodies, Missing, StoredBody};
+use slimfaas_store::state::queue::command::{Assignment, Command};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::status::MemberStatus;
@@ -28,6 +28,9 @@ use slimfaas_table::wake::Wake;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
+
+use super::response::Recorder;
+use super::stats::AsyncStats;
 
 /// Timeout of one proposal, which is retried until its outcome is known.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +64,7 @@ const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 pub struct QueueWorker {
     store: Store,
     bodies: Bodies,
+    recorder: Recorder,
     table: Arc<Table>,
     wake: Arc<dyn Wake>,
     cores: Vec<mpsc::UnboundedSender<Delivery>>,
@@ -81,16 +85,19 @@ pub struct QueueWorker {
 }
 
 impl QueueWorker {
-    /// Creates a worker that distributes deliveries over `cores` round-robin.
+    /// Creates a worker that distributes deliveries over `cores` round-robin. Large responses are stored within
+    /// `memory`.
     pub fn new(
         store: Store,
         bodies: Bodies,
+        memory: Arc<BodyMemory>,
         table: Arc<Table>,
         wake: Arc<dyn Wake>,
         cores: Vec<mpsc::UnboundedSender<Delivery>>,
         stats: Arc<AsyncStats>,
     ) -> Self {
         Self {
+            recorder: Recorder { store: store.clone(), bodies: bodies.clone(), memory },
             store,
             bodies,
             table,
@@ -201,37 +208,47 @@ impl QueueWorker {
             let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
             self.stats.waited.record(Duration::from_millis(waited).as_secs_f64(), &[]);
         }
-        let function = assignment.function;
-        let (store, stats) = (self.store.clone(), Arc::clone(&self.stats));
-        let task = match call {
-            // Sent before the task is spawned, so that calls begin in the order in which the log assigned them.
-            Some((head, QueuedBody::Inline(body))) => {
-                let reported = send(core, function, head, Content::Whole(body), is_internal, timeout);
-                self.attempts.spawn(async move {
-                    let end = ended(&stats, reported).await;
-                    conclude(&store, id, attempt, end).await
-                })
-            }
-            Some((head, QueuedBody::File(file))) => {
-                let (core, bodies) = (core.cloned(), self.bodies.clone());
-                self.attempts.spawn(async move {
-                    let end = match open(&bodies, id, file, timeout).await {
-                        Ok((content, timeout)) => {
-                            ended(&stats, send(core.as_ref(), function, head, content, is_internal, timeout)).await
-                        }
-                        Err(end) => end,
-                    };
-                    // It accounts for the file's buffer.
-                    drop(request);
-                    conclude(&store, id, attempt, end).await
-                })
-            }
+        let store = self.store.clone();
+        let Some((head, body)) = call else {
             // No retry could help.
-            None => self.attempts.spawn(async move {
-                let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-                conclude(&store, id, attempt, end).await
-            }),
+            let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
+            let task = self.attempts.spawn(async move { conclude(&store, id, attempt, end).await });
+            return drop(self.running.insert((id, attempt), task));
         };
+        let (report, reported) = oneshot::channel();
+        let (response, parts) = (assignment.receivers > 0).then(|| mpsc::channel(1)).unzip();
+        let (core, function) = (core.cloned(), assignment.function.clone());
+        let send = move |body, timeout| {
+            let call = Delivery { function, head, body, is_internal, timeout, response, report };
+            if core.is_none_or(|core| core.send(call).is_err()) {
+                tracing::debug!("shutting down; another node delivers this call");
+            }
+        };
+        let unsent = match body {
+            // Sent before the task is spawned, so that calls begin in the order in which the log assigned them.
+            QueuedBody::Inline(body) => {
+                send(Content::Whole(body), timeout);
+                None
+            }
+            QueuedBody::File(file) => Some(Box::new((file, send))),
+        };
+        // The request accounts for the buffers of its file and its response.
+        let accounted = (unsent.is_some() || parts.is_some()).then_some(request);
+        let (recorder, stats) = (self.recorder.clone(), Arc::clone(&self.stats));
+        let task = self.attempts.spawn(async move {
+            let _accounted = accounted;
+            if let Some((file, send)) = unsent.map(|unsent| *unsent) {
+                match Box::pin(open(&recorder.bodies, id, file, timeout)).await {
+                    Ok((content, timeout)) => send(content, timeout),
+                    Err(end) => return conclude(&store, id, attempt, end).await,
+                }
+            }
+            match parts {
+                None => conclude(&store, id, attempt, ended(&stats, reported).await).await,
+                // Boxed to keep the future of other calls small.
+                Some(parts) => Box::pin(finish(&recorder, &assignment, parts, ended(&stats, reported))).await,
+            }
+        });
         self.running.insert((id, attempt), task);
     }
 
@@ -309,21 +326,21 @@ impl QueueWorker {
     }
 }
 
-/// Passes the call to a core.
-fn send(
-    core: Option<&mpsc::UnboundedSender<Delivery>>,
-    function: FunctionId,
-    head: request::Parts,
-    body: Content,
-    is_internal: bool,
-    timeout: Duration,
-) -> oneshot::Receiver<Delivered> {
-    let (report, reported) = oneshot::channel();
-    let call = Delivery { function, head, body, is_internal, timeout, report };
-    if core.is_none_or(|core| core.send(call).is_err()) {
-        tracing::debug!("shutting down; another node delivers this call");
-    }
-    reported
+/// Records the response of an attempt, and reports both.
+async fn finish(
+    recorder: &Recorder,
+    Assignment { id, attempt, function, receivers, .. }: &Assignment,
+    parts: mpsc::Receiver<ResponsePart>,
+    ended: impl Future<Output = AttemptEnd>,
+) -> (RequestId, u32) {
+    let (id, attempt) = (*id, *attempt);
+    let (end, recording) = tokio::join!(ended, recorder.record(function, *receivers, parts));
+    let Some(status) = end.status() else { return conclude(&recorder.store, id, attempt, end).await };
+    let (response, files) = recording.finish(status).await;
+    propose(&recorder.store, Command::Finish { id, attempt, end, response }).await;
+    // The log releases those that it does not need.
+    files.into_iter().for_each(StoredBody::keep);
+    (id, attempt)
 }
 
 /// The body of an attempt, and what is left of its time.
@@ -416,10 +433,7 @@ async fn propose_once(store: &Store, command: Command) {
 }
 
 /// The request as it is sent; `None` if the stored one is not valid.
-fn head_and_body(
-    stored: RequestPayload,
-    assignment: &slimfaas_store::state::queue::command::Assignment,
-) -> Option<(request::Parts, QueuedBody)> {
+fn head_and_body(stored: RequestPayload, assignment: &Assignment) -> Option<(request::Parts, QueuedBody)> {
     let mut request = Request::builder().method(stored.method.as_str()).uri(stored.path_and_query).body(()).ok()?;
     let headers = request.headers_mut();
     for (name, value) in stored.headers {
@@ -463,7 +477,7 @@ mod tests {
         let live = Arc::clone(&table.view().function(&function("f")).unwrap().live);
         let wake = Arc::new(WakeHandle::default());
         let stats = Arc::new(AsyncStats::new(&slimfaas_runtime::metrics::Instruments::default()));
-        let worker = QueueWorker::new(store, bodies, table, wake, Vec::new(), stats);
+        let worker = QueueWorker::new(store, bodies, Arc::new(BodyMemory::new(0)), table, wake, Vec::new(), stats);
         let ((_effects, effects), (_trigger, end)) = (mpsc::unbounded_channel(), drain::channel());
         let mut running = JoinSet::new();
         running.spawn(worker.run(effects, end.clone(), end));

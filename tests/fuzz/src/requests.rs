@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use http::uri::PathAndQuery;
 use slimfaas_model::host::HostRules;
-use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_model::request::{PayloadHead, QueuedBody, RequestPayload};
 use slimfaas_proxy::fast_path::codec::FastPathRequest;
 use slimfaas_proxy::headers::is_forwarded;
 use slimfaas_proxy::router::{Route, function_host, route};
@@ -48,7 +48,9 @@ pub fn check(input: &[u8]) -> Option<()> {
     if !is_async {
         return Some(());
     }
-    let stored = request.payload_head().with_body(&QueuedBody::Inline(Bytes::new()));
+    let (target, headers) = request.target_and_headers();
+    let stored =
+        PayloadHead::new(request.method.as_str(), &target, &headers).with_body(&QueuedBody::Inline(Bytes::new()));
     let stored = RequestPayload::decode(stored).expect("the form of queued requests");
     let with_method = format!("{} {} HTTP/1.1\r", stored.method, stored.path_and_query);
     assert_eq!(Some(with_method.into_bytes()), line(&direct));

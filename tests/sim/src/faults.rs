@@ -155,6 +155,7 @@ impl Faults {
                 world.fault(format!("the wall clock of {any} is {skew} ms off"));
                 if let Some(pod) = world.pods.get_mut(&any) {
                     pod.skew_ms = skew;
+                    world.keyed.has_skew = true;
                 }
             }
             Fault::Resize => self.resize(world),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::id::RequestId;
-use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery};
+use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery, ResponsePart};
 use slimfaas_proxy::headers::ELEMENT_ID;
 use tokio::task::JoinSet;
 
@@ -60,7 +60,7 @@ pub async fn serve(mut deliveries: Deliveries, node: Arc<str>, journal: Journal,
 }
 
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
-    let Delivery { head, body, timeout, report, .. } = delivery;
+    let Delivery { head, body, timeout, response, report, .. } = delivery;
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let request_id = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
     let number: u64 = head.uri.path().trim_start_matches('/').parse().expect("the workload sets it");
@@ -90,6 +90,11 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
     if delivered == Delivered::Response(CompleteResponse::new(202)) && functions.rng.chance(0.8) {
         let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
         journal.note(Event::CallsBack { request_id, after_ms, succeeded });
+    }
+    if let Some(response) = response {
+        // No two attempts have the same response.
+        let body = functions.rng.within(0..=u64::MAX).to_string();
+        let _abandoned = response.send(ResponsePart::Data(body.into())).await.is_err();
     }
     journal.note(Event::Answered { node, request_id, delivered: delivered.clone() });
     let _abandoned = report.send(delivered).is_err();

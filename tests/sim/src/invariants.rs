@@ -80,10 +80,13 @@ pub struct Watch {
     incarnations: BTreeMap<Arc<str>, PeerRun>,
     /// The last two indices seen of each node.
     seen: BTreeMap<Arc<str>, (u64, u64)>,
+    /// The state is large, because it keeps results.
+    pub is_state_large: bool,
 }
 
 /// The whole state is read at multiples of this index, so that nodes can be compared.
 const FULL_STATE_EVERY: u64 = 5;
+const LARGE_STATE_EVERY: u64 = 100;
 
 impl Watch {
     /// Forgets the readings of a node, whose state may have been reopened or replaced by a snapshot.
@@ -151,7 +154,8 @@ impl Watch {
             Ok(entries)
         };
         let (entries, settled) = (read(last, index)?, read(before, last)?);
-        let full_state = match always || index.is_multiple_of(FULL_STATE_EVERY) {
+        let every = if self.is_state_large { LARGE_STATE_EVERY } else { FULL_STATE_EVERY };
+        let full_state = match always || index.is_multiple_of(every) {
             true => Some(full_state(&state).map_err(|error| unreadable(node, &error))?),
             false => None,
         };

@@ -13,6 +13,7 @@ pub mod function;
 pub mod invariants;
 pub mod jobs;
 pub mod journal;
+pub mod keyed;
 pub mod limits;
 pub mod network;
 pub mod node;

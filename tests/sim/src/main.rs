@@ -33,6 +33,9 @@ struct Arguments {
     /// Simulated milliseconds with faults; 0 derives them from the seed
     #[arg(long, default_value_t = 0)]
     steps: u64,
+    /// Clients that send keyed, ordered and delayed calls [default: 8 with every fourth seed]
+    #[arg(long)]
+    keyed: Option<usize>,
     /// Inject only these faults (comma-separated)
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
@@ -83,9 +86,10 @@ fn main() -> ExitCode {
         }
     });
     let done = seeds.done.into_inner().expect("no panic while it is held");
-    let Totals { acknowledged, calls, simulated_ms, replies } = &done.totals;
+    let Totals { acknowledged, calls, keyed, simulated_ms, replies } = &done.totals;
     print_line(&format!(
-        "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {calls} calls; replies: {replies:?}",
+        "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {keyed} keys, {calls} calls; \
+         replies: {replies:?}",
         done.seeds,
         done.failed,
         simulated_ms / 1000
@@ -141,13 +145,13 @@ impl Seeds {
                     std::process::exit(1);
                 }
             });
-            let outcome = run(seed, self.options());
+            let outcome = run(seed, self.options(seed));
             drop(done);
             outcome
         })
     }
 
-    fn options(&self) -> Options {
+    fn options(&self, seed: u64) -> Options {
         let arguments = &self.arguments;
         let shown = arguments.show.then(|| Box::new(std::io::stderr()) as Box<dyn Write>);
         let scenario = (!arguments.faults.is_empty()).then(|| Scenario {
@@ -155,12 +159,14 @@ impl Seeds {
             kinds: arguments.faults.clone(),
             every_ms: arguments.every_ms,
         });
-        Options { steps: arguments.steps, shown, scenario, planted: None }
+        let keyed = arguments.keyed.unwrap_or(if seed.is_multiple_of(4) { 8 } else { 0 });
+        Options { steps: arguments.steps, keyed, shown, scenario, planted: None }
     }
 }
 
 fn add(total: &mut Totals, outcome: &Outcome) {
     total.acknowledged += outcome.totals.acknowledged;
+    total.keyed += outcome.totals.keyed;
     total.calls += outcome.totals.calls;
     total.simulated_ms += outcome.totals.simulated_ms;
     for (reply, count) in &outcome.totals.replies {

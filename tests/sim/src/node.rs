@@ -15,6 +15,7 @@ use slimfaas_gateway::jobs::stats::JobStats;
 use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::Delivery;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
@@ -281,6 +282,7 @@ impl Process {
         let worker = QueueWorker::new(
             self.store,
             bodies,
+            Arc::new(BodyMemory::new(0)),
             self.table,
             Arc::new(NeverSleeps),
             vec![core],

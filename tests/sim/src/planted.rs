@@ -15,4 +15,12 @@ pub enum Planted {
     LeavingStops,
     /// The cluster starts a run again if the answer to its start was lost.
     ForgetfulCluster,
+    /// Idempotency keys expire when their call ends.
+    ShortLivedKeys,
+    /// A call is stored again under its id after its end.
+    ResurrectedCalls,
+    /// Ordering keys do not reach the store.
+    IgnoredOrder,
+    /// Delays do not reach the store.
+    IgnoredDelays,
 }

@@ -10,7 +10,7 @@ use crate::invariants::Violation;
 use crate::planted::Planted;
 pub use crate::trace::Fingerprint;
 use crate::trace::Trace;
-use crate::workload::{FUNCTIONS, id};
+use crate::workload::{FUNCTIONS, Operation, id};
 use crate::world::{Action, World, name_of};
 
 /// Timeout for the first leader, in milliseconds. A node that waits for absent peers takes half a minute.
@@ -23,6 +23,8 @@ const DRAINED_MS: u64 = 90_000;
 pub struct Options {
     /// Duration of the faults in milliseconds; 0 derives it from the seed.
     pub steps: u64,
+    /// Number of clients that send durable calls.
+    pub keyed: usize,
     pub planted: Option<Planted>,
     pub scenario: Option<Scenario>,
     /// Destination for printed events.
@@ -43,6 +45,8 @@ pub struct Totals {
     /// Acknowledged requests, and calls of functions.
     pub acknowledged: u64,
     pub calls: u64,
+    /// Acknowledged idempotency keys.
+    pub keyed: u64,
     pub simulated_ms: u64,
     pub replies: BTreeMap<&'static str, u64>,
 }
@@ -55,11 +59,12 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         None => Faults::new(&mut world),
     };
     let steps = if options.steps > 0 { options.steps } else { world.rng.within(3000..=15_000) };
-    let violation = simulate(&mut world, &mut faults, steps).err();
+    let violation = simulate(&mut world, &mut faults, steps, options.keyed).err();
     let histories = world.oracle.histories.values();
     let totals = Totals {
         acknowledged: histories.clone().filter(|history| history.is_acknowledged).count() as u64,
         calls: histories.map(|history| u64::from(history.calls)).sum(),
+        keyed: world.keyed.ledger.count(),
         simulated_ms: world.now_ms,
         replies: world.oracle.replies.clone(),
     };
@@ -67,20 +72,24 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     Outcome { violation, fingerprint: world.trace.fingerprint(), totals }
 }
 
-fn simulate(world: &mut World, faults: &mut Faults, steps: u64) -> Result<(), Violation> {
+fn simulate(world: &mut World, faults: &mut Faults, steps: u64, keyed: usize) -> Result<(), Violation> {
     for ordinal in 0..world.size {
         let after = world.rng.within(1..=1000);
         world.at(after, Action::Start(name_of(ordinal)));
     }
     until(world, BOOTSTRAP_MS, "a cluster", World::is_healthy)?;
     world.workload.rate = world.rng.weighted(&[(1, 5.0), (3, 20.0), (1, 80.0)]);
+    world.keyed.start(keyed);
+    world.watch.is_state_large = keyed > 0;
     for _ in 0..steps {
         faults.act(world);
         world.step()?;
     }
     world.end_faults();
     until(world, BOOTSTRAP_MS, "a healthy cluster again", World::is_healthy)?;
-    until(world, BOOTSTRAP_MS, "an answer to every proposal", |world| world.oracle.pending.is_empty())?;
+    // Keyed clients go on until a queue has room for them, so only the other proposals are awaited.
+    let is_keyed = |(_, operation): &(_, Operation)| matches!(operation.command, Command::Submit { .. });
+    until(world, BOOTSTRAP_MS, "an answer to every proposal", |world| world.oracle.pending.values().all(is_keyed))?;
     for function in FUNCTIONS {
         world.scale(function, 1, 10);
         world.propose_until_done(Command::Pause { function: id(function), paused: false });

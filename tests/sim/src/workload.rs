@@ -153,11 +153,20 @@ impl Workload {
 
     /// Returns the operation that stores a new request.
     pub fn enqueue(&mut self) -> Operation {
+        let operation = self.call(self.function());
+        if self.recent.len() == RECENT {
+            self.recent.remove(0);
+        }
+        self.recent.push(operation.clone());
+        operation
+    }
+
+    /// Returns the operation that stores a request for `function`, which no later operation is about.
+    pub fn call(&mut self, function: FunctionId) -> Operation {
         self.count += 1;
         let number = self.count;
         let entropy = self.rng.sample(|rng| rng.r#gen());
         let request_id = RequestId::new(number, entropy);
-        let function = self.function();
         let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
             timeout_ms: self.rng.within(300..=2000),
@@ -170,12 +179,7 @@ impl Workload {
         let enqueue =
             Enqueue { id: request_id, function, policy, request, position: LogPosition::default(), body_file: None };
         let what = OperationKind::Enqueue { number, retries, deletable };
-        let operation = self.about(request_id, what, Command::Enqueue(enqueue));
-        if self.recent.len() == RECENT {
-            self.recent.remove(0);
-        }
-        self.recent.push(operation.clone());
-        operation
+        self.about(request_id, what, Command::Enqueue(enqueue))
     }
 
     fn run(&mut self) -> Operation {

@@ -19,6 +19,7 @@ use crate::function::Functions;
 use crate::invariants::{Violation, Watch};
 use crate::jobs::Runs;
 use crate::journal::{Event, Journal};
+use crate::keyed::KeyedClients;
 use crate::network::{Content, Network, Packet};
 use crate::node::{Node, Parts};
 use crate::oracle::Oracle;
@@ -29,6 +30,10 @@ use crate::workload::{self, FUNCTIONS, Operation, OperationKind, Workload};
 
 /// Termination grace period in milliseconds, after which a process is killed, as by the kubelet.
 const GRACE_MS: u64 = 15_000;
+
+/// Interval at which clients read the results of their latest calls on every node, and the number of those calls.
+const READ_EVERY_MS: u64 = 200;
+const READ_CALLS: usize = 32;
 
 /// One pod of the StatefulSet, with the state that outlives its processes.
 #[derive(Default)]
@@ -81,12 +86,13 @@ pub struct World {
     pub network: Network,
     pub pods: BTreeMap<Arc<str>, GatewayPod>,
     pub workload: Workload,
+    pub keyed: KeyedClients,
     pub oracle: Oracle,
     pub trace: Trace,
     functions: Functions,
     pub runs: Runs,
     journal: Journal,
-    watch: Watch,
+    pub watch: Watch,
     later: BTreeMap<(u64, u64), Action>,
     scheduled: u64,
     operations: u64,
@@ -116,6 +122,7 @@ impl World {
             network,
             pods: BTreeMap::new(),
             workload: Workload::new(rng.clone()),
+            keyed: KeyedClients::new(rng.clone(), planted),
             oracle: Oracle::default(),
             trace,
             functions,
@@ -150,6 +157,9 @@ impl World {
         if let Some(operation) = self.workload.next_operation() {
             self.ask(operation);
         }
+        for operation in self.keyed.step(self.now_ms, &mut self.workload) {
+            self.ask(operation);
+        }
         if self.runs.step(self.now_ms) {
             self.running().into_iter().for_each(|name| self.show_runs(name));
         }
@@ -162,6 +172,9 @@ impl World {
         for pod in self.pods.values() {
             let Some(node) = &pod.node else { continue };
             self.watch.node(node, &self.oracle)?;
+            if self.now_ms.is_multiple_of(READ_EVERY_MS) {
+                self.keyed.read(node, READ_CALLS);
+            }
         }
         Ok(())
     }
@@ -432,6 +445,7 @@ impl World {
         let events = self.journal.take();
         for event in &events {
             self.trace.event(self.now_ms, event);
+            self.keyed.observe(self.now_ms, event, &self.oracle);
             match event {
                 Event::CallsBack { request_id, after_ms, succeeded } => {
                     let callback = self.workload.callback(*request_id, *succeeded);
@@ -475,6 +489,7 @@ impl World {
         self.functions.are_healthy.store(true, Ordering::Relaxed);
         self.runs.end_faults();
         self.workload.rate = 0.0;
+        self.keyed.is_ending = true;
         for pod in self.pods.values_mut() {
             pod.paused_until = pod.paused_until.map(|_| self.now_ms);
             pod.skew_ms = 0;
@@ -485,13 +500,13 @@ impl World {
     pub fn is_quiet(&self) -> bool {
         let nodes = || self.pods.values().filter_map(|pod| pod.node.as_ref());
         let applied: std::collections::BTreeSet<_> = nodes().map(|node| *node.store.applied().borrow()).collect();
-        let is_drained = |node: &Node| node.store.queues().iter().all(|queue| queue.pending() == 0);
+        let is_drained = |node: &Node| node.store.queues().iter().all(|queue| queue.pending() + queue.deferred() == 0);
         let runs_ended = |node: &Node| {
             let ended = |run: &JobRun| matches!(run.phase, RunPhase::Finished { .. });
             node.store.jobs().is_ok_and(|jobs| jobs.runs.values().all(ended))
         };
         let is_idle = self.oracle.pending.is_empty() && self.later.is_empty() && applied.len() <= 1;
-        is_idle && self.is_healthy() && nodes().all(is_drained) && nodes().all(runs_ended)
+        is_idle && self.keyed.is_idle() && self.is_healthy() && nodes().all(is_drained) && nodes().all(runs_ended)
     }
 
     /// Repeats the operation until it succeeds.
@@ -534,6 +549,7 @@ impl World {
 
     pub fn end(&mut self) -> Result<(), Violation> {
         let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
-        self.watch.end(&nodes, &self.oracle)
+        self.watch.end(&nodes, &self.oracle)?;
+        self.keyed.end(&nodes)
     }
 }

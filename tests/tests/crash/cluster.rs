@@ -39,6 +39,8 @@ pub(super) struct Node {
     pub(super) dir: PathBuf,
     /// Command that wraps the gateway binary, such as `ip netns exec`.
     pub(super) prefix: Vec<String>,
+    /// Binary of the next start, instead of the one under test.
+    pub(super) binary: Option<PathBuf>,
     pub(super) environment: Vec<(String, String)>,
     server: Option<Server>,
     starts: usize,
@@ -52,6 +54,7 @@ pub(super) struct NodeMetrics {
     pub(super) voters: u64,
     pub(super) votes: bool,
     pub(super) applied: u64,
+    pub(super) version: u64,
     /// Queued requests that are ready, in flight or waiting for a retry.
     pub(super) pending: u64,
     pub(super) dead: u64,
@@ -126,6 +129,7 @@ impl Cluster {
             addresses: addresses.clone(),
             dir: dir.join(format!("node-{number}")),
             prefix: Vec::new(),
+            binary: None,
             environment: Vec::new(),
             server: None,
             starts: 0,
@@ -153,7 +157,8 @@ impl Cluster {
         let node = &mut self.nodes[number];
         std::fs::create_dir_all(&node.dir)?;
         node.starts += 1;
-        let mut words = node.prefix.iter().map(Into::into).chain([tools::gateway_binary()?.into_os_string()]);
+        let binary = node.binary.clone().map_or_else(tools::gateway_binary, Ok)?;
+        let mut words = node.prefix.iter().map(Into::into).chain([binary.into_os_string()]);
         let mut command = Command::new(words.next().expect("the list ends with the binary"));
         command.args(words).arg("gateway").env_clear();
         command.envs(self.environment.iter().chain(&node.environment).map(|(name, value)| (name, value)));
@@ -242,6 +247,7 @@ impl Node {
             voters: metric("slimfaas_store_voters")?,
             votes: metric("slimfaas_store_votes")? == 1,
             applied: metric("slimfaas_store_applied_index")?,
+            version: metric("slimfaas_store_version")?,
             pending: metric("slimfaas_function_queue_ready_items")?
                 + metric("slimfaas_function_queue_in_flight_items")?
                 + metric("slimfaas_function_queue_retry_pending_items")?,

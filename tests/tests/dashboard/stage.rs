@@ -93,7 +93,8 @@ impl Example {
             "LastColdStart": { "Milliseconds": self.cold_start, "OwnMilliseconds": 0.6,
                 "Parts": parts.map(|(name, time)| json!({ "Name": name, "Milliseconds": time })).collect::<Vec<_>>() },
             "Queue": { "Ready": waiting, "Running": 0, "Waiting": 0, "Dead": dead, "OldestSeconds": oldest,
-                "Bytes": waiting * 270_000 + dead * 4000, "Paused": false },
+                "Bytes": waiting * 270_000 + dead * 4000, "Paused": false,
+                "Delayed": 0, "Blocked": 0, "Results": 0, "IdempotencyKeys": 0 },
             "Problems": [],
         })
     }

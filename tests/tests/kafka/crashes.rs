@@ -11,7 +11,7 @@ use slimfaas_tests::report;
 
 use super::broker::{Broker, Connector};
 use super::client::eventually;
-use super::recorded::RecordingFunction;
+use super::recorded::{Recorded, RecordingFunction};
 
 const PARTITIONS: u32 = 6;
 const KEYS: usize = 500;
@@ -38,19 +38,21 @@ pub(super) fn records() -> usize {
 }
 
 #[test]
-fn every_record_is_delivered_at_least_once() -> Result<()> {
-    survive("Async", records()).map(drop)
+fn every_record_is_queued_once() -> Result<()> {
+    let sent_again = survive("Async", records())?.sent_again;
+    ensure!(sent_again == 0, "{sent_again} records were queued twice");
+    Ok(())
 }
 
 #[test]
 fn records_of_a_key_stay_in_order() -> Result<()> {
-    let out_of_order = survive("InOrder", records() / 5)?;
+    let out_of_order = survive("InOrder", records() / 5)?.out_of_order;
     ensure!(out_of_order == 0, "{out_of_order} records came before an earlier one of their key");
     Ok(())
 }
 
-/// Returns the number of records that came before an earlier one of their key.
-fn survive(deliver: &str, count: usize) -> Result<usize> {
+/// Returns what the function has received, which is every record.
+fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     let begin = Instant::now();
     let mut broker = Broker::start()?;
     broker.create_topic("orders", PARTITIONS)?;
@@ -118,5 +120,5 @@ fn survive(deliver: &str, count: usize) -> Result<usize> {
         recorded.sent_again,
         recorded.redelivered
     ));
-    Ok(recorded.out_of_order)
+    Ok(recorded)
 }

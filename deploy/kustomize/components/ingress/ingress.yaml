@@ -19,6 +19,7 @@ spec:
         paths:
           - {path: /function, pathType: Prefix, backend: &gateway {service: {name: slimfaas, port: {name: http}}}}
           - {path: /async-function, pathType: Prefix, backend: *gateway}
+          - {path: /async-calls, pathType: Prefix, backend: *gateway}
           - {path: /wake-function, pathType: Prefix, backend: *gateway}
           - {path: /wake-functions, pathType: Exact, backend: *gateway}
           - {path: /status-function, pathType: Prefix, backend: *gateway}

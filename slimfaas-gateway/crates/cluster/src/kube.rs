@@ -258,6 +258,10 @@ impl CallerIndex for KubeCluster {
     fn identify_now(&self, peer: SocketAddr) -> Option<Caller> {
         Some(self.caller_of(peer))
     }
+
+    fn leads_to_private_function(&self, address: IpAddr) -> bool {
+        self.index().leads_to_private_function(address)
+    }
 }
 
 /// Identifies callers by the tag that their kernel put into the SYN.

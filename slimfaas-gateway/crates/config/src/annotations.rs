@@ -5,6 +5,7 @@
 //! so that a typo exposes nothing and all nodes decide the same.
 
 mod configuration;
+mod durable;
 mod json;
 pub(crate) mod lists;
 mod proxies;
@@ -288,6 +289,31 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "see below",
         doc: "Timeouts and retries of synchronous calls, asynchronous calls and events.",
         read: configuration::read,
+    },
+    Annotation {
+        name: "SlimFaas/ResultTtlSeconds",
+        allowed: "0 to 2592000",
+        default: "0",
+        doc: "Seconds for which the status and the response of an asynchronous call are kept after its end. If not \
+              `0`, the 202 has a `Location` at which the caller reads or cancels the call \
+              ([durable calls](durable-calls.md#status-and-result)).",
+        read: durable::result_ttl,
+    },
+    Annotation {
+        name: "SlimFaas/CallbackUrls",
+        allowed: "up to 16 comma-separated URLs, or paths such as `/function/notify`",
+        default: "empty",
+        doc: "Prefixes of the URLs that callers of asynchronous calls may name in `X-Callback-Url` \
+              ([result callbacks](durable-calls.md#result-callbacks)). Without it, that header is only forwarded.",
+        read: durable::callback_urls,
+    },
+    Annotation {
+        name: "SlimFaas/Schedules",
+        allowed: "a JSON array of up to 16 schedules",
+        default: "empty",
+        doc: "Cron schedules that each store one asynchronous call per instant: \
+              `[{\"Schedule\":\"*/5 * * * *\",\"Path\":\"/tick\"}]` ([cron](durable-calls.md#cron)).",
+        read: durable::schedules,
     },
     Annotation {
         name: "SlimFaas/Schedule",

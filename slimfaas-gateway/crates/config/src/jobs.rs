@@ -233,19 +233,24 @@ fn check_cron(request: &ScheduleRequest) -> Result<(), String> {
     Cron::parse(&request.schedule, request.time_zone.as_deref()).map(drop).map_err(|error| error.to_string())
 }
 
-/// Returns a schedule of a job's definition. Its id is derived from its content, so it does not change at a restart.
+/// Returns a schedule of a job's definition.
 pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
-    let text = serde_json::to_string(&request).expect("our own types have string keys and finite numbers");
+    ConfiguredSchedule { id: schedule_id(job, &request), request }
+}
+
+/// Derives the id of a configured schedule from its owner and content, so that it does not change at a restart.
+pub fn schedule_id(owner: &str, content: &impl serde::Serialize) -> [u8; 16] {
+    let text = serde_json::to_string(content).expect("our own types have string keys and finite numbers");
     // FNV-1a with 128 bits. Collisions could only affect schedules of the same owner.
     let mut hash: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
-    for byte in job.bytes().chain([0]).chain(text.bytes()) {
+    for byte in owner.bytes().chain([0]).chain(text.bytes()) {
         hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
     }
     let mut id = hash.to_be_bytes();
     // UUID version 8, so that it differs from ids of queued requests.
     id[6] = id[6] & 0x0f | 0x80;
     id[8] = id[8] & 0x3f | 0x80;
-    ConfiguredSchedule { id, request }
+    id
 }
 
 fn unknown_fields(path: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use slimfaas_model::address::Address;
+use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::host::HostRules;
 use slimfaas_model::network::IpNetwork;
 
@@ -47,6 +48,10 @@ pub struct Config {
     pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
+    /// Addresses that result callbacks may connect to; `None` is [`CallbackNetworks::default_for`] the mode.
+    pub callback_networks: Option<CallbackNetworks>,
+    /// Names of further headers that scope an idempotency key, in lower case.
+    pub identity_headers: Vec<String>,
     /// Hides the names of private functions and jobs from external callers.
     pub hides_private: bool,
     /// Origins that may make cross-origin requests.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -27,6 +27,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// TCP keepalive interval; detects a dead gateway within a minute.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Retention of a record's idempotency key. It outlasts a restart and a rebalance, after which records are sent again.
+const KEY_RETENTION_SECS: u32 = 120;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -217,11 +220,23 @@ impl GatewayClient {
     }
 
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
+        let result = self.send_once(route, kind, record, is_queued(route)).await;
+        // The key belongs to another request, or the gateway has no room for keys. The record must not suffer for it.
+        let is_key_rejected = result.cause == "422" || result.detail.contains("function_retained_bytes");
+        if is_queued(route) && is_key_rejected { self.send_once(route, kind, record, false).await } else { result }
+    }
+
+    async fn send_once(&self, route: &str, kind: RouteKind, record: &RecordRequest, is_keyed: bool) -> GatewayResult {
         let limit = if is_queued(route) { self.http_timeout } else { CALL_TIMEOUT };
         let sent = timeout(limit, async {
             let (in_use, released) = oneshot::channel();
             let body = Bytes::from_owner(TrackedBody { bytes: record.body.clone(), _in_use: in_use });
-            let response = self.post(route, record.headers.clone(), body).await?;
+            let mut headers = record.headers.clone();
+            if is_keyed {
+                headers.insert("idempotency-key", record.key.clone());
+                headers.insert("slimfaas-idempotency-ttl", HeaderValue::from(KEY_RETENTION_SECS));
+            }
+            let response = self.post(route, headers, body).await?;
             let result = GatewayResult::read(kind, response).await;
             if result.verdict == DeliveryVerdict::Delivered {
                 // A function may respond before it reads the record, whose offset must not be committed yet.

@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, SecondsFormat};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use ring::digest::{Context, SHA256};
 use slimfaas_model::percent;
 
 /// A Kafka record without its value, which becomes the request body.
@@ -47,6 +48,17 @@ pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
         add_event(&mut headers, record, event_type);
     }
     headers
+}
+
+/// Returns the idempotency key of a record for a consumer group. It covers the content, so that no caller without the
+/// record can claim it, and a topic that was created again gets new keys.
+pub(crate) fn idempotency_key(record: &RecordHead<'_>, value: &[u8], group: &str) -> HeaderValue {
+    let RecordHead { topic, partition, offset, millis, key, .. } = record;
+    let mut digest = Context::new(&SHA256);
+    digest.update(format!("{group:?} {topic:?} {partition} {offset} {millis:?} {key:?}\n").as_bytes());
+    digest.update(value);
+    let start = u128::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+    HeaderValue::try_from(format!("kafka-{start:032x}")).expect("hexadecimal digits are printable")
 }
 
 fn add_event(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str) {

@@ -1,7 +1,7 @@
 //! Copies a record from librdkafka's buffer into an HTTP request.
 
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 
 use crate::options::{Binding, DeliveryMode};
@@ -11,6 +11,8 @@ use crate::record::{self, RecordHead};
 pub(crate) struct RecordRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    /// Idempotency key for the gateway's queue.
+    pub(crate) key: HeaderValue,
     /// Ordering key: records that share it are sent one at a time.
     pub(crate) lane: Option<Vec<u8>>,
 }
@@ -28,6 +30,7 @@ impl RecordRequest {
         };
         let has_order = matches!(binding.delivery, DeliveryMode::InOrder { .. });
         Self {
+            key: record::idempotency_key(&head, message.payload().unwrap_or_default(), &binding.group),
             headers: record::headers(&head, &binding.event_type),
             body: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
             lane: message.key().filter(|_| has_order).map(<[u8]>::to_vec),

@@ -15,6 +15,16 @@ pub enum Address {
     Host(Arc<str>, u16),
 }
 
+impl Address {
+    /// Returns the TCP port.
+    pub fn port(&self) -> u16 {
+        match self {
+            Self::Socket(address) => address.port(),
+            Self::Host(_, port) => *port,
+        }
+    }
+}
+
 impl Serialize for Address {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)

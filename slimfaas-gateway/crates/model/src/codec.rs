@@ -183,6 +183,28 @@ pub mod fixed {
     }
 }
 
+/// An encoding for a field that was added to the end of a row. The default value takes no bytes, so rows that do not
+/// use the field keep their former format.
+pub mod trailing {
+    use super::{Codec, Reader, Result, Writer};
+
+    /// Appends the value unless it is the default.
+    pub fn write<T: Codec + Default + PartialEq>(value: &T, writer: &mut Writer) {
+        if *value != T::default() {
+            value.write(writer);
+        }
+    }
+
+    /// Reads the value, or returns the default at the end of the input.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is malformed.
+    pub fn read<T: Codec + Default>(reader: &mut Reader) -> Result<T> {
+        if reader.is_empty() { Ok(T::default()) } else { T::read(reader) }
+    }
+}
+
 macro_rules! primitives {
     ($($kind:ty: $write:expr, $read:expr;)*) => {$(
         impl Codec for $kind {
@@ -224,6 +246,16 @@ impl<T: Codec> Codec for Option<T> {
 
     fn read(reader: &mut Reader) -> Result<Self> {
         reader.option(T::read)
+    }
+}
+
+impl<T: Codec> Codec for Box<T> {
+    fn write(&self, writer: &mut Writer) {
+        T::write(self, writer);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self> {
+        T::read(reader).map(Self::new)
     }
 }
 

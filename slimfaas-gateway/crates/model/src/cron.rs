@@ -7,6 +7,7 @@
 use chrono::{DateTime, Utc};
 use chrono_tz::Tz;
 use croner::parser::{CronParser, FixedTimeRule};
+use serde::{Deserialize, Serialize};
 
 use super::zone;
 
@@ -15,6 +16,16 @@ use super::zone;
 pub struct Cron {
     pattern: croner::Cron,
     zone: Tz,
+}
+
+/// The behaviour of a schedule whose last run or call is unfinished, as in a CronJob.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConcurrencyPolicy {
+    /// The schedule fires anyway.
+    #[default]
+    Allow,
+    /// The instant is skipped.
+    Forbid,
 }
 
 /// The reason why a cron expression was rejected.

@@ -17,6 +17,43 @@ impl FunctionId {
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
+
+    /// Returns the id under which the store keeps one part of this workload, apart from its queue and its runs.
+    pub fn part(&self, part: StoredPart) -> Self {
+        Self { namespace: Arc::clone(&self.namespace), name: format!("{}{}", self.name, part.suffix()).into() }
+    }
+
+    /// Returns the workload of which this id is a [`Self::part`], or else the id itself.
+    pub fn owner(&self) -> Self {
+        Self::new(&self.namespace, self.name.split('~').next().unwrap_or_default())
+    }
+
+    /// Returns whether this id is a result of [`Self::part`].
+    pub fn is_part(&self, part: StoredPart) -> bool {
+        self.name.ends_with(part.suffix())
+    }
+}
+
+/// A part of a workload that has an id of its own in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoredPart {
+    /// The queue of a function's result callbacks to other servers.
+    Callbacks,
+    /// The cron schedules of a function.
+    Schedules,
+    /// The idempotency keys of all jobs of a namespace.
+    JobKeys,
+}
+
+impl StoredPart {
+    /// Returns the suffix of the id's name, which is part of the storage format. No workload has `~` in its name.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Self::Callbacks => "~callbacks",
+            Self::Schedules => "~schedules",
+            Self::JobKeys => "~job-keys",
+        }
+    }
 }
 
 impl fmt::Display for FunctionId {

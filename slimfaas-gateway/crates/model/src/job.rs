@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cron::ConcurrencyPolicy;
 use crate::visibility::Visibility;
 
 /// The name of the definition for dynamic jobs. No job can have it.
@@ -219,6 +220,9 @@ pub struct ScheduleRequest {
     /// IANA time zone; UTC by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
+    /// Behaviour while the schedule's last run is unfinished; `Allow` by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub concurrency_policy: Option<ConcurrencyPolicy>,
     /// Parameters of each scheduled run.
     #[serde(flatten)]
     pub run: RunRequest,

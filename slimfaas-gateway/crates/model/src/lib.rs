@@ -6,6 +6,7 @@
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - networking: [`address`], [`host`], [`network`], [`peer`];
+//! - durable calls: [`call`], [`callback`], [`credentials`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -13,8 +14,11 @@ pub mod address;
 pub mod agent;
 pub mod autoscaler;
 pub mod backoff;
+pub mod call;
+pub mod callback;
 pub mod caller;
 pub mod codec;
+pub mod credentials;
 pub mod cron;
 pub mod delivery;
 pub mod failure;

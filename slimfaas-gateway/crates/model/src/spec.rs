@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http::{HeaderName, Uri};
+use serde::{Deserialize, Serialize};
 
+use crate::callback::CallbackUrl;
+use crate::cron::ConcurrencyPolicy;
 use crate::path::PathPrefix;
 use crate::schedule::Schedule;
 use crate::visibility::{CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility};
@@ -66,6 +69,45 @@ pub struct FunctionSpec {
     pub api_document: ApiDocumentPath,
     /// Settings for web applications.
     pub web: WebSpec,
+    /// Results, callbacks and schedules of asynchronous calls.
+    pub durable: DurableSpec,
+}
+
+/// The settings of durable calls; `docs/durable-calls.md` describes them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DurableSpec {
+    /// Retention of a call's status and response after its end; zero keeps neither.
+    pub result_ttl: Duration,
+    /// Prefixes of the URLs that callers may name in `X-Callback-Url`.
+    pub callback_urls: Vec<CallbackUrl>,
+    /// Calls that the gateway stores by itself.
+    pub schedules: Vec<ScheduledCall>,
+}
+
+/// One entry of a function's `SlimFaas/Schedules`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct ScheduledCall {
+    /// Cron expression with five fields.
+    pub schedule: String,
+    /// IANA time zone; UTC by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// Behaviour while the schedule's last call is unfinished; `Allow` by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub concurrency_policy: Option<ConcurrencyPolicy>,
+    /// HTTP method; POST by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Path and query; `/` by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Request body.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
+    /// Media type of the body; by default JSON if the body parses as such, and plain text otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
 }
 
 /// The settings of a function that is a web application; `docs/web-applications.md` describes them.
@@ -120,6 +162,11 @@ impl FunctionSpec {
     pub fn has_private_paths(&self) -> bool {
         self.default_visibility == Visibility::Private
             || self.path_rules.iter().any(|rule| rule.visibility == Visibility::Private)
+    }
+
+    /// Returns whether some callers must not connect to the function's pods.
+    pub fn is_restricted(&self) -> bool {
+        self.has_private_paths() || self.is_guarded()
     }
 
     /// Returns whether node agents restrict direct connections to the function's pods.
@@ -177,6 +224,7 @@ impl Default for FunctionSpec {
             upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,
             web: WebSpec::default(),
+            durable: DurableSpec::default(),
         }
     }
 }

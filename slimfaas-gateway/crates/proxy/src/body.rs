@@ -6,13 +6,15 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done};
-use http_body_util::Full;
+use futures::stream::{self, LocalBoxStream, StreamExt as _};
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::mpsc;
 
 use crate::early_response;
 use crate::headers::prepare_response;
 use crate::outcome::{OpenOutcome, RequestOutcome};
+use crate::request_body::RequestBody;
 use crate::slot::Slot;
 use crate::streams::Stream;
 use crate::upstream::ResponseFault;
@@ -31,9 +33,9 @@ enum BodyKind {
     Chunks(Box<Chunks>),
 }
 
-/// A streamed body that ends when its sender is dropped.
+/// A streamed body of the gateway itself.
 struct Chunks {
-    receiver: mpsc::Receiver<Bytes>,
+    source: LocalBoxStream<'static, Bytes>,
     /// Ends the body early once it is ready.
     end: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
     /// The request's outcome, recorded when the body is dropped.
@@ -43,7 +45,7 @@ struct Chunks {
 impl Chunks {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let has_ended = self.end.as_mut().is_some_and(|end| end.poll_unpin(cx).is_ready());
-        if has_ended { Poll::Ready(None) } else { self.receiver.poll_recv(cx) }
+        if has_ended { Poll::Ready(None) } else { self.source.poll_next_unpin(cx) }
     }
 }
 
@@ -59,8 +61,19 @@ impl Body {
     }
 
     /// Creates a body that streams the received chunks until the sender is dropped.
-    pub fn chunks(receiver: mpsc::Receiver<Bytes>) -> Self {
-        Self::of(BodyKind::Chunks(Box::new(Chunks { receiver, end: None, _outcome: None })))
+    pub fn chunks(mut receiver: mpsc::Receiver<Bytes>) -> Self {
+        Self::streamed(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local())
+    }
+
+    /// Creates a body of the first `bytes` of a file, which holds no thread while the client is slow. A read error ends
+    /// it early, so the response must have a `Content-Length`.
+    pub fn file(file: std::fs::File, bytes: u64) -> Self {
+        let data = RequestBody::stored(file, bytes).into_data_stream();
+        Self::streamed(data.scan((), |(), data| std::future::ready(data.ok())).boxed_local())
+    }
+
+    fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
+        Self::of(BodyKind::Chunks(Box::new(Chunks { source, end: None, _outcome: None })))
     }
 
     /// Ends a body of [`Self::chunks`] when `end` is ready. Other bodies are not affected.

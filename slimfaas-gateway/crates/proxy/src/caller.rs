@@ -24,7 +24,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
 use crate::admission::Admitted;
-use crate::headers::{X_FORWARDED_FOR, is_forwarded};
+use crate::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
 use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
 use crate::streams::{Stream, Streams};
@@ -171,7 +171,8 @@ impl Connection {
         if head.extensions.get::<Access>().is_some() {
             return Caller::Gateway;
         }
-        if self.is_proxied(is_forwarded(&head.headers)) {
+        // A callback comes from a gateway's address, but has none of its permissions.
+        if self.is_proxied(is_forwarded(&head.headers)) || head.headers.contains_key(CALLBACK) {
             return Caller::Outside;
         }
         match self.workload().await {

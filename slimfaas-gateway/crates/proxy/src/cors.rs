@@ -7,8 +7,8 @@ use slimfaas_config::CorsOrigins;
 use crate::body::Body;
 
 /// The gateway's own response headers, which pages may read.
-const EXPOSED: &str = "Preference-Applied, Retry-After, Server-Timing, SlimFaas-Element-Id, SlimFaas-Ignored-Fields, \
-                       SlimFaas-State";
+const EXPOSED: &str = "Idempotent-Replayed, Location, Preference-Applied, Retry-After, Server-Timing, \
+                       SlimFaas-Call-State, SlimFaas-Element-Id, SlimFaas-Ignored-Fields, SlimFaas-State";
 
 /// Returns whether a request with `Origin` is a preflight request.
 pub(crate) fn is_preflight(head: &request::Parts) -> bool {

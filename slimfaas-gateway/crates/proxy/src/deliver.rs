@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::request;
+use http::{HeaderMap, request};
 use slimfaas_model::delivery::CompleteResponse;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_runtime::clock::{self, Tick};
@@ -21,7 +21,8 @@ use crate::slot::SlotUse;
 use crate::trace::{self, AttemptTrace};
 use crate::upstream::{ForwardFailure, Outbound};
 use crate::web::affinity::{Placement, Session};
-use crate::{exchange, visibility};
+use crate::web::mount::Mount;
+use crate::{callback, exchange, visibility};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and
 /// its timeout.
@@ -29,7 +30,7 @@ const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// One attempt to deliver a queued request.
 pub struct Delivery {
-    /// The function to call.
+    /// The function to call. For its queue of callbacks, the head has an absolute URL.
     pub function: FunctionId,
     /// The request head as the function receives it.
     pub head: request::Parts,
@@ -39,8 +40,36 @@ pub struct Delivery {
     pub is_internal: bool,
     /// Maximum time from sending the request to the end of the response.
     pub timeout: Duration,
+    /// Receives the response while it arrives, if the call has a result or a callback.
+    pub response: Option<ResponseSink>,
     /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the drain deadline.
     pub report: oneshot::Sender<Delivered>,
+}
+
+/// Headers that belong to a kept response, and the size in bytes above which one is ignored.
+const CONTENT_HEADERS: [&str; 3] = ["content-type", "content-encoding", "location"];
+const CONTENT_HEADER_BYTES_MAX: usize = 2048;
+
+/// The channel for the response of one attempt. It is complete only if the outcome is [`Delivered::Response`].
+pub type ResponseSink = mpsc::Sender<ResponsePart>;
+
+/// A part of a function's response.
+#[derive(Debug)]
+pub enum ResponsePart {
+    /// The headers that are kept; sent first.
+    Head(Vec<(String, Bytes)>),
+    /// The next bytes of the body.
+    Data(Bytes),
+}
+
+impl ResponsePart {
+    pub(crate) fn head(headers: &HeaderMap) -> Self {
+        let kept = |name: &str| {
+            let value = headers.get(name).filter(|value| value.len() <= CONTENT_HEADER_BYTES_MAX)?;
+            Some((name.to_owned(), Bytes::copy_from_slice(value.as_bytes())))
+        };
+        Self::Head(CONTENT_HEADERS.into_iter().filter_map(kept).collect())
+    }
 }
 
 /// The body of a queued request.
@@ -87,16 +116,23 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
         };
         let (core, mut drain) = (std::rc::Rc::clone(&core), drain.clone());
         tokio::task::spawn_local(async move {
-            let Delivery { function, mut head, body, is_internal, timeout, report } = delivery;
+            let Delivery { function, mut head, body, is_internal, timeout, response, report } = delivery;
             let mut trace = trace::begin_delivery(&core.gateway, &function, &mut head.headers);
             let body = match body {
                 Content::Whole(bytes) => RequestBody::of(bytes),
                 Content::File { file, bytes } => RequestBody::stored(file, bytes),
             };
-            let mut outbound = Outbound::new(head, body);
+            let attempt = async {
+                if function.is_part(StoredPart::Callbacks) {
+                    // Boxed to keep the future of other deliveries small.
+                    return Box::pin(callback::send(&core.gateway, head, body, timeout)).await;
+                }
+                let mut outbound = Outbound::new(head, body);
+                attempt(&core, &function, &mut outbound, is_internal, timeout, response, &mut trace).await
+            };
             let delivered = tokio::select! {
                 biased; // a finished attempt counts
-                delivered = attempt(&core, &function, &mut outbound, is_internal, timeout, &mut trace) => delivered,
+                delivered = attempt => delivered,
                 // Not the function's failure: without a report the attempt is repeated, and does not count.
                 () = drain.forced() => return,
             };
@@ -122,6 +158,7 @@ async fn attempt(
     outbound: &mut Outbound,
     is_internal: bool,
     timeout: Duration,
+    sink: Option<ResponseSink>,
     trace: &mut AttemptTrace,
 ) -> Delivered {
     let (table, limits) = (&core.gateway.table, &core.gateway.limits);
@@ -134,6 +171,7 @@ async fn attempt(
         }
     }
     let placement = Placement { kind: SlotUse::Asynchronous, affinity };
+    let sink = sink.map(|sink| (sink, Mount::new(&format!("/function/{}", table.view().name_of(id)), None, false)));
     for attempt in 0..CONNECT_ATTEMPTS_MAX {
         let Some(function) = table.view().function(id).map(Arc::clone) else { return Delivered::Unsent };
         if !function.is_serving {
@@ -149,7 +187,8 @@ async fn attempt(
         }
         let may_call =
             |path: &RequestPath<'_>| is_internal || visibility::of_path(&function.spec, path) == Visibility::Public;
-        match exchange::send(&core.pool, Some(id), placement.endpoint(&slot), outbound, &may_call, timeout).await {
+        let endpoint = placement.endpoint(&slot);
+        match exchange::send(&core.pool, Some(id), endpoint, outbound, &may_call, timeout, sink.as_ref()).await {
             Ok(response) => {
                 function.live.note_call(Tick::of(clock::now()));
                 return Delivered::Response(response);

@@ -2,6 +2,6 @@
 
 pub(crate) mod cloud_event;
 pub(crate) mod name;
-pub(crate) mod prefer;
+pub mod prefer;
 pub mod publisher;
 pub(crate) mod spool;

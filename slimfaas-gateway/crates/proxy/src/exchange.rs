@@ -4,21 +4,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, Response, Uri, header};
+use http::{HeaderValue, Response, StatusCode, Uri, header};
 use slimfaas_model::delivery::{self, CompleteResponse};
 use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_table::view::Endpoint;
 
+use crate::deliver::{ResponsePart, ResponseSink};
 use crate::headers::X_FORWARDED_HOST;
 use crate::redirect::{MayCall, REDIRECTS_MAX, RedirectError, RedirectScope};
 use crate::rejection::Rejection;
 use crate::upstream::{self, ForwardFailure, Outbound, Pool};
+use crate::web::mount::Mount;
 
 /// Size in bytes beyond which a response header is ignored.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 
 /// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of the endpoint.
+/// `sink` gets the last response, unless that is a redirect, with its URLs below the mount.
 pub(crate) async fn send(
     pool: &Rc<Pool>,
     function: Option<&FunctionId>,
@@ -26,15 +29,16 @@ pub(crate) async fn send(
     request: &Outbound,
     may_call: MayCall<'_>,
     timeout: Duration,
+    sink: Option<&(ResponseSink, Mount)>,
 ) -> Result<CompleteResponse, ForwardFailure> {
     let deadline = clock::now() + timeout;
     let head = request.head();
     let base_path = endpoint.url.path.as_deref().unwrap_or_default();
     let mut followed: Vec<Uri> = Vec::new();
-    let mut response = round_trip(pool, endpoint, request.again(), deadline).await?;
+    let mut response = round_trip(pool, endpoint, request.again(), deadline, sink).await?;
     let redirect_error = loop {
         let status = response.status();
-        if !status.is_redirection() || delivery::is_success(status.as_u16()) {
+        if !is_redirect(status) {
             break None;
         }
         let location = response.headers().get(header::LOCATION);
@@ -53,7 +57,7 @@ pub(crate) async fn send(
             Ok(target) => target,
             Err(error) => break Some(format!("{error}; Location: {location:.256}")),
         };
-        response = match round_trip(pool, endpoint, request.redirected(target.clone()), deadline).await {
+        response = match round_trip(pool, endpoint, request.redirected(target.clone()), deadline, sink).await {
             // The replica has received the request before, so the attempt counts.
             Err(ForwardFailure::Unsent(_)) => return Err(Rejection::ConnectFailed.into()),
             result => result?,
@@ -62,6 +66,10 @@ pub(crate) async fn send(
     };
     let retry_after = delivery::retry_after(response.headers(), clock::utc().into());
     Ok(CompleteResponse { status: response.status().as_u16(), retry_after, redirect_error })
+}
+
+fn is_redirect(status: StatusCode) -> bool {
+    status.is_redirection() && !delivery::is_success(status.as_u16())
 }
 
 /// Keeps only the headers that decide the outcome, since the body may take until the timeout.
@@ -83,11 +91,18 @@ async fn round_trip(
     endpoint: &Arc<Endpoint>,
     request: Box<Outbound>,
     deadline: Instant,
+    sink: Option<&(ResponseSink, Mount)>,
 ) -> Result<Response<()>, ForwardFailure> {
     let timeout = deadline.saturating_duration_since(clock::now());
     let mut response = upstream::send(pool, endpoint, request, timeout).await?;
+    // Only one response of an attempt is not a redirect.
+    let sink = sink.filter(|_| !is_redirect(response.response.status()));
+    if let Some((sink, mount)) = sink {
+        mount.relocate(response.response.headers_mut(), &endpoint.url);
+        let _unwanted = sink.try_send(ResponsePart::head(response.response.headers())).is_err();
+    }
     trim(&mut response.response);
-    match tokio::time::timeout_at(deadline, response.discard_body()).await {
+    match tokio::time::timeout_at(deadline, response.consume_body(sink.map(|(sink, _)| sink))).await {
         Ok(Ok(head)) => Ok(head),
         Ok(Err(error)) => {
             tracing::debug!(pod = %endpoint.pod, %error, "received a truncated response; the attempt failed");

@@ -30,7 +30,7 @@ use slimfaas_table::view::{Endpoint, Function, View};
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use super::caller::Connection;
-use super::enqueue::{Accepted, LOGGED_BODY_BYTES_MAX};
+use super::enqueue::{CallHead, LOGGED_BODY_BYTES_MAX};
 use super::io::{ReadBuffers, poll_write_all};
 use super::outcome::RequestOutcome;
 use super::slot::Slot;
@@ -197,7 +197,6 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
     let (is_head, closes) = (request.method == Method::HEAD, request.closes);
     let has_gateway_cors = request.is_async || !request.is_by_host && !function.spec.web.owns_cors;
     let origin = request.origin.clone().filter(|_| has_gateway_cors);
-    outcome.set_function(&function);
     if request.is_async {
         // Boxed to keep the future of other calls small.
         let response = tokio::select! {
@@ -207,6 +206,7 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
         };
         return answer(connection, client, response, origin, is_head, closes, output).await;
     }
+    outcome.set_function(&function);
     let now = Tick::of(outcome.started);
     offer.rest = unread_body(connection, client, body_limits(&connection.core.gateway.limits));
     let forwarded = tokio::select! {
@@ -265,7 +265,17 @@ async fn store(
 ) -> Response<Body> {
     let FastPathOffer { mut request, body: ahead, .. } = offer;
     let gateway = &connection.core.gateway;
-    let (intake, limits) = match enqueue::prepare(gateway, &function, Some(request.length)) {
+    let (_context, header) = trace::begin_send(&mut outcome.trace, &function.id.name);
+    request.traceparent = header.or(request.traceparent.take());
+    let is_indirect = request.origin.is_some() || connection.is_proxied(request.is_forwarded);
+    let is_internal = function.spec.has_private_paths()
+        && !is_indirect
+        && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
+    let (target, headers) = request.target_and_headers();
+    let (method, host) = (request.method.as_str(), request.host());
+    let call = CallHead { method, target: &target, headers: &headers, host, is_indirect };
+    let prepared = enqueue::prepare(connection, function, &call, is_internal, Some(request.length), &mut outcome).await;
+    let (intake, accepted, limits) = match prepared {
         Ok(prepared) => prepared,
         Err(rejection) => return outcome.reject(rejection),
     };
@@ -276,14 +286,6 @@ async fn store(
             rest
         }
     };
-    let (_context, header) = trace::begin_send(&mut outcome.trace, &function.id.name);
-    request.traceparent = header.or(request.traceparent.take());
-    // As in `admit`, pages and clients of proxies do not get the permissions of the workload that connects.
-    let is_internal = function.spec.has_private_paths()
-        && request.origin.is_none()
-        && !connection.is_proxied(request.is_forwarded)
-        && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
-    let accepted = Accepted { function, head: request.payload_head().internal(is_internal), body: Bytes::new() };
     let sender = connection.client_behind(|| request.forwarded_for());
     let stored = enqueue::store(gateway, intake, sender, accepted, Some(request.length), body).await;
     enqueue::answer(stored, outcome)

@@ -9,6 +9,12 @@ pub const ELEMENT_ID: HeaderName = HeaderName::from_static("slimfaas-element-id"
 /// Header with the number of the current attempt, starting at 1.
 pub const TRY_NUMBER: HeaderName = HeaderName::from_static("slimfaas-try-number");
 
+/// Header of a result callback. A gateway that receives it treats the request as external.
+pub(crate) const CALLBACK: HeaderName = HeaderName::from_static("slimfaas-callback");
+
+/// Header of a response that repeats the one to an earlier request with the same idempotency key.
+pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+
 /// Header of a response that the gateway gives in place of a function that is not awake.
 pub(crate) const STATE: HeaderName = HeaderName::from_static("slimfaas-state");
 
@@ -89,7 +95,10 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Headers that clients cannot send to functions: functions trust them to come from this gateway or from SlimFaas
 /// (.NET), or they are addressed to the gateway.
-const RESERVED: [&str; 8] = [
+const RESERVED: [&str; 11] = [
+    "slimfaas-callback",
+    "slimfaas-call-state",
+    "slimfaas-scheduled-at",
     "slimfaas-element-id",
     "slimfaas-try-number",
     "slimfaas-last-try",

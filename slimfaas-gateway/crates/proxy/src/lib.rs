@@ -9,6 +9,7 @@
 //! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
 //! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
 //!    Both send through `exchange`, which reads whole responses and follows a `redirect` within the function.
+//!    [`callback`] authorizes and sends result callbacks.
 //! 5. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
 //!
 //! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
@@ -17,6 +18,7 @@
 pub mod admission;
 pub mod body;
 pub mod budget;
+pub mod callback;
 mod caller;
 mod cors;
 pub mod deliver;
@@ -60,6 +62,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
+use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::Visibility;
@@ -108,6 +111,10 @@ pub struct Gateway {
     pub own: Arc<dyn OwnRoutes>,
     /// Stores asynchronous calls; `None`: this gateway has no store.
     pub intake: Option<Arc<dyn enqueue::Intake>>,
+    /// Addresses that result callbacks may connect to.
+    pub callback_networks: CallbackNetworks,
+    /// Names of further headers that scope an idempotency key, in lower case.
+    pub identity_headers: Vec<String>,
     /// Limits and state of event delivery.
     pub events: Arc<publish::Events>,
     /// Memory for bodies that are buffered before they are forwarded or stored.
@@ -178,7 +185,7 @@ pub(crate) async fn serve_request(
         Ok(host) => host.filter(|_| guard.is_none()),
         Err(rejection) => return outcome.reject(rejection),
     };
-    let mut route = router::route(&head.method, host.as_deref(), &target);
+    let mut route = router::route(&head.method, host.as_deref(), &target).and_then(|to| callback::confine(&head, to));
     if let Some(guard) = guard {
         route = guard.authorize(&gateway.pages, &mut head, route);
     }

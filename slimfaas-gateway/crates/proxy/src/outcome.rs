@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::{HeaderValue, Method};
+use slimfaas_model::call;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_table::view::Function;
@@ -85,7 +86,7 @@ impl RequestOutcome {
             function: None,
             method: method.clone(),
             is_http2,
-            path: is_shown.then(|| path().into()),
+            path: is_shown.then(|| call::without_secret(path()).into()),
             started,
             trace,
             status: CLIENT_GONE,
@@ -97,7 +98,7 @@ impl RequestOutcome {
     /// Marks the request as an authorized call of `function`.
     pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
         self.connection.core.gateway.wake.called(function, Tick::of(self.started));
-        self.function = Some(Arc::clone(function));
+        (self.function, self.is_passive) = (Some(Arc::clone(function)), false);
     }
 
     /// Marks the request as an authorized call that must let `function` sleep.

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
@@ -109,9 +110,19 @@ impl OwnRequest<'_> {
             && self.pages().check_administration(self.head).is_ok()
     }
 
+    /// Returns whether the gateway is shutting down, so that long polls should end.
+    pub fn is_leaving(&self) -> bool {
+        self.connection.core.gateway.leaving.load(Ordering::Relaxed)
+    }
+
     /// Returns the checks against cross-site requests.
     pub fn pages(&self) -> &Pages {
         &self.connection.core.gateway.pages
+    }
+
+    /// Returns the names of further headers that scope an idempotency key, in lower case.
+    pub fn identity_headers(&self) -> &[String] {
+        &self.connection.core.gateway.identity_headers
     }
 
     /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return an empty body.

@@ -32,6 +32,12 @@ pub enum Rejection {
     AdministratorRequired,
     /// The body or the path has an invalid value.
     Invalid(String),
+    /// The idempotency key was used for a request with another method, target or body.
+    KeyReused,
+    /// The call has ended without a response that could be kept, for this reason.
+    NoResult(&'static str),
+    /// The request needs a cluster version that not all gateways support yet.
+    UpgradePending,
     /// The request target is too long once the function's base path is prepended.
     TargetTooLong,
     /// The request body exceeds the route's limit.
@@ -136,6 +142,9 @@ impl Rejection {
             Self::TokenRequired { exists: false } => ("no-token-exists", StatusCode::UNAUTHORIZED, Client, None),
             Self::AdministratorRequired => ("administrator-required", StatusCode::FORBIDDEN, Client, None),
             Self::Invalid(_) => ("invalid-request", StatusCode::BAD_REQUEST, Client, None),
+            Self::KeyReused => ("idempotency-key-reused", StatusCode::UNPROCESSABLE_ENTITY, Client, None),
+            Self::NoResult(_) => ("no-result", StatusCode::GONE, Client, None),
+            Self::UpgradePending => ("upgrade-pending", UNAVAILABLE, Gateway, Some(5)),
             Self::TargetTooLong => ("target-too-long", StatusCode::URI_TOO_LONG, Client, None),
             Self::BodyTooLarge { .. } => ("body-too-large", StatusCode::PAYLOAD_TOO_LARGE, Client, None),
             Self::BodyTooSlow => ("body-too-slow", StatusCode::REQUEST_TIMEOUT, Client, None),
@@ -183,7 +192,7 @@ impl Rejection {
         match self {
             Self::NotFound => String::new(),
             Self::MethodNotAllowed { allow } => format!("this route takes {allow}"),
-            Self::BadRequest(reason) => (*reason).to_owned(),
+            Self::BadRequest(reason) | Self::NoResult(reason) => (*reason).to_owned(),
             Self::Untrusted(reason) => reason.to_string(),
             Self::TokenRequired { exists: true } => "this needs a valid token, as Authorization: Bearer …".to_owned(),
             Self::TokenRequired { exists: false } => {
@@ -193,6 +202,12 @@ impl Rejection {
             }
             Self::AdministratorRequired => "this needs the administrator's token".to_owned(),
             Self::Invalid(reason) => reason.clone(),
+            Self::KeyReused => {
+                "Idempotency-Key was used for a request with another method, target or body: send a new key".to_owned()
+            }
+            Self::UpgradePending => {
+                "durable calls need cluster version 2: finish the upgrade, and remove SlimFaas__Store__MaxClusterVersion".to_owned()
+            }
             Self::TargetTooLong => "the path and query are too long for this function".to_owned(),
             Self::BodyTooLarge { limit } => format!("the request's body is larger than {limit} bytes"),
             Self::BodyTooSlow => "the request's body arrives too slowly".to_owned(),

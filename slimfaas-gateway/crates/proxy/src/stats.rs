@@ -14,12 +14,15 @@ use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Function;
 
 /// Values of `Rejection::name`.
-const REASONS: [&str; 32] = [
+const REASONS: [&str; 35] = [
     "not-found",
     "method-not-allowed",
     "bad-request",
     "target-too-long",
     "invalid-request",
+    "idempotency-key-reused",
+    "no-result",
+    "upgrade-pending",
     "untrusted-origin",
     "unknown-host",
     "not-the-dashboard",

@@ -29,6 +29,7 @@ use upgrade::Tunnel;
 
 use crate::budget::Exhausted;
 use crate::budget::body::{Buffer, Revoked};
+use crate::deliver::ResponseSink;
 use crate::headers::{self, HeaderScan};
 use crate::rejection::Rejection;
 use crate::request_body::{BodyFault, RequestBody};
@@ -83,11 +84,11 @@ impl UpstreamResponse {
         self.response.status()
     }
 
-    /// Reads and drops the whole body, finishes the upload, and returns the head. Closing the connection instead would
+    /// Reads the whole body into `sink`, finishes the upload, and returns the head. Closing the connection instead would
     /// cancel the handler.
-    pub(crate) async fn discard_body(self) -> Result<Response<()>, ResponseFault> {
+    pub(crate) async fn consume_body(self, sink: Option<&ResponseSink>) -> Result<Response<()>, ResponseFault> {
         if let UpstreamBody::Function(body) = self.body {
-            response::discard(body, self.response.status().as_u16()).await?;
+            response::consume(body, self.response.status().as_u16(), sink).await?;
         }
         Ok(self.response)
     }

@@ -38,13 +38,16 @@ use slimfaas_model::request::BodyFile;
 use tokio::sync::{mpsc, watch};
 
 pub use self::raft::admin::{AdminError, Backup, ClusterStatus, StoreAdmin};
-pub use self::raft::{DiskLatency, DiskWriter, Entropy, StorageBackend, StoreBackend, StoreCounters, StoreWorker};
+pub use self::raft::{
+    DiskLatency, DiskWriter, Entropy, ResultWatch, StorageBackend, StoreBackend, StoreCounters, StoreWorker,
+};
 use self::transport::{NoPeers, Transport};
 use crate::budget::StoreBudget;
 use crate::state::documents::{self, DocumentTotals};
 use crate::state::jobs::plan as jobs_plan;
 pub use crate::state::jobs::plan::JobsView;
-use crate::state::queue::command::{Assignment, QueueQuota};
+use crate::state::queue::call::{CallResult, IdempotencyKey};
+use crate::state::queue::command::{Assignment, QueueQuota, Reply};
 use crate::state::queue::plan;
 pub use crate::state::queue::plan::REQUEST_OVERHEAD_BYTES;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
@@ -213,9 +216,18 @@ pub struct RequestRecord {
     pub queued: QueuedRequest,
 }
 
+/// An asynchronous call as its caller sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallRecord {
+    /// The call has no result.
+    Queued(QueuedRequest),
+    /// The call has ended.
+    Ended(CallResult),
+}
+
 /// Reads of the state as this node has applied it. They block: see [`Store::read_async`].
 impl Store {
-    /// Returns when the function's oldest request that waits for a slot was stored, in milliseconds of log time.
+    /// Returns when the function's oldest request that waits for a slot became due, in milliseconds of log time.
     ///
     /// # Errors
     ///
@@ -223,7 +235,7 @@ impl Store {
     pub fn oldest_ready_ms(&self, function: &FunctionId) -> Result<Option<u64>, StoreError> {
         let Some(number) = self.function_number(function) else { return Ok(None) };
         let first = self.scan_index(&self.image()?, StateTable::Ready, number, 0, 1)?;
-        Ok(first.first().map(|(_, found)| found.queued.enqueued_ms))
+        Ok(first.first().map(|(_, found)| found.queued.due_ms()))
     }
 
     /// Returns [`Store::oldest_ready_ms`] for each function that has a ready request.
@@ -236,7 +248,7 @@ impl Store {
         let mut oldest = Vec::new();
         for (number, function) in self.functions_with_ready() {
             let first = self.scan_index(&image, StateTable::Ready, number, 0, 1)?;
-            oldest.extend(first.first().map(|(_, found)| (function, found.queued.enqueued_ms)));
+            oldest.extend(first.first().map(|(_, found)| (function, found.queued.due_ms())));
         }
         Ok(oldest)
     }
@@ -249,6 +261,38 @@ impl Store {
     pub fn queued_request(&self, id: RequestId) -> Result<Option<RequestRecord>, StoreError> {
         let queued = self.read(|image| plan::queued_request(image, id))?;
         Ok(queued.and_then(|queued| self.with_function(id, queued)))
+    }
+
+    /// Returns the result of a call if it has one, and its queued request otherwise.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn call(&self, id: RequestId) -> Result<Option<CallRecord>, StoreError> {
+        self.read(|image| match plan::result(image, id)? {
+            Some(result) => Ok(Some(CallRecord::Ended(result))),
+            None => Ok(plan::queued_request(image, id)?.map(CallRecord::Queued)),
+        })
+    }
+
+    /// Returns the reply to a request with this idempotency key, if the key is known.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn known_key(&self, key: &IdempotencyKey) -> Result<Option<Reply>, StoreError> {
+        self.read(|image| plan::known_key(image, key))
+    }
+
+    /// Lists up to `max` delayed or blocked requests of a function, in the order in which they were stored.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the state cannot be read.
+    pub fn deferred(&self, function: &FunctionId, max: usize) -> Result<Vec<RequestRecord>, StoreError> {
+        let Some(number) = self.function_number(function) else { return Ok(Vec::new()) };
+        let rows = self.scan_index(&self.image()?, StateTable::Deferred, number, 0, max)?;
+        Ok(rows.into_iter().map(|(_, found)| found).collect())
     }
 
     /// Returns the encoded [`slimfaas_model::request::RequestPayload`] of a queued request.

@@ -8,6 +8,7 @@ use slimfaas_runtime::metrics::{Instruments, KeyValue, Reader, Series, function_
 
 use crate::Store;
 use crate::bodies::Bodies;
+use crate::state::queue::call::Retained;
 use crate::state::queue::function::FunctionQueue;
 use crate::status::{MemberStatus, ProblemKind};
 
@@ -15,6 +16,7 @@ use crate::status::{MemberStatus, ProblemKind};
 pub fn register(instruments: &Instruments, store: &Store, bodies: &Bodies) {
     register_raft(instruments, store);
     register_queues(&instruments.per_workload(), store);
+    register_durable(&instruments.per_workload(), store);
     bodies.register(instruments);
 }
 
@@ -120,11 +122,52 @@ fn register_queues(instruments: &Instruments, store: &Store) {
         );
 }
 
+fn register_durable(instruments: &Instruments, store: &Store) {
+    instruments
+        .observe(store.clone())
+        .amount(
+            "slimfaas_function_queue_delayed_items",
+            "Queued requests that wait for their start time.",
+            durable(|it| it.delayed),
+        )
+        .amount(
+            "slimfaas_function_queue_blocked_items",
+            "Queued requests that wait for an earlier one with their ordering key.",
+            durable(|it| it.blocked),
+        )
+        .amount("slimfaas_function_idempotency_keys", "Idempotency keys that are remembered.", durable(|it| it.keys))
+        .amount("slimfaas_function_results", "Results of asynchronous calls that are kept.", durable(|it| it.results))
+        .amount(
+            "slimfaas_function_retained_bytes",
+            "Size of delayed and blocked requests, idempotency keys and results.",
+            durable(|it| it.bytes),
+        )
+        .counter(
+            "slimfaas_async_duplicates_total",
+            "Requests that were answered from an idempotency key.",
+            durable(|it| it.duplicates),
+        )
+        .counter(
+            "slimfaas_async_dropped_responses_total",
+            "Response bodies that were not kept for a result or a callback.",
+            durable(|it| it.dropped_bodies),
+        );
+}
+
 /// Reports a series for each queue that was used. Every function with replicas has one; most never store a request.
 fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
         for queue in store.queues().iter().filter(|queue| queue.totals.enqueued > 0 || queue.totals.refused > 0) {
             series.observe(&function_labels(&queue.id), read(queue));
+        }
+    }
+}
+
+/// Reports a series for each queue that has durable calls, or has had a duplicate or a dropped body.
+fn durable(read: fn(&Retained) -> u64) -> impl Reader<Store> {
+    move |store: &Store, series: &Series<'_>| {
+        for queue in store.queues().iter().filter(|queue| queue.retained != Retained::default()) {
+            series.observe(&function_labels(&queue.id), read(&queue.retained));
         }
     }
 }

@@ -81,6 +81,32 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of [`Store::try_read`]. A scrape makes three such reads, and Prometheus waits 10 seconds by default.
 const TRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A subscription to the end of one call; see [`Store::watch_result`].
+pub struct ResultWatch {
+    store: Store,
+    id: RequestId,
+    receiver: Option<watch::Receiver<()>>,
+}
+
+impl ResultWatch {
+    /// Waits until this node has applied the entry that ends the call. It misses an end that arrives in a snapshot.
+    pub async fn ended(&mut self) {
+        if let Some(receiver) = &mut self.receiver {
+            let _sender_removed = receiver.changed().await.is_err();
+        }
+    }
+}
+
+impl Drop for ResultWatch {
+    fn drop(&mut self) {
+        let mut awaited = self.store.shared().awaited.lock();
+        self.receiver = None;
+        if awaited.get(&self.id).is_some_and(watch::Sender::is_closed) {
+            awaited.remove(&self.id);
+        }
+    }
+}
+
 impl Store {
     /// Locks the store's directory. [`StoreWorker::run`] opens the files, and reports failures as [`Store::problems`].
     ///
@@ -164,14 +190,14 @@ impl Store {
     ///
     /// [`StoreError::Unknown`] if the command was sent but not answered within `timeout`: it may still be applied.
     /// After any other error, nothing was stored.
-    pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Reply, StoreError> {
-        if matches!(&command, Command::Enqueue(enqueue) if enqueue.request.len() > super::REQUEST_BYTES_MAX) {
+    pub async fn propose(&self, mut command: Command, timeout: Duration) -> Result<Reply, StoreError> {
+        if command.enqueued().is_some_and(|enqueue| enqueue.request.len() > super::REQUEST_BYTES_MAX) {
             return Err(StoreError::TooLarge);
         }
         let deadline = clock::now() + timeout;
         tokio::time::timeout_at(deadline, self.opened()).await.map_err(|_elapsed| StoreError::NotAccepted)??;
         let node = self.inner.node()?;
-        if command.since_version() > self.shared().applied.lock().version {
+        if command.since_version() > self.version() {
             return Err(StoreError::Unavailable(ProblemKind::OtherVersion));
         }
         if command.is_client_request() {
@@ -190,6 +216,39 @@ impl Store {
             _ if state.abandon() => Err(StoreError::NotAccepted),
             _ => Err(StoreError::Unknown),
         }
+    }
+
+    /// Returns the cluster version, as this node has applied the log.
+    pub fn version(&self) -> u32 {
+        self.shared().applied.lock().version
+    }
+
+    /// Waits until the cluster has at least this version, which takes a new cluster a moment. Returns false at once if
+    /// a member is known not to support it.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::NotAccepted`] if neither is known within `timeout`.
+    pub async fn reaches_version(&self, version: u32, timeout: Duration) -> Result<bool, StoreError> {
+        let (deadline, mut applied) = (clock::now() + timeout, None);
+        while self.version() < version {
+            let is_behind = |member: &MemberStatus| member.version_max < version;
+            if self.inner.options.version_max < version || self.peer_statuses().iter().any(is_behind) {
+                return Ok(false);
+            }
+            if clock::now() >= deadline {
+                return Err(StoreError::NotAccepted);
+            }
+            let changed = applied.get_or_insert_with(|| self.applied()).changed();
+            let _polled_again = tokio::time::timeout(maintenance::POLL_INTERVAL, changed).await.is_err();
+        }
+        Ok(true)
+    }
+
+    /// Starts to watch for the result of a call. Read the call afterwards, so that its end cannot be missed.
+    pub fn watch_result(&self, id: RequestId) -> ResultWatch {
+        let receiver = self.shared().awaited.lock().entry(id).or_default().subscribe();
+        ResultWatch { store: self.clone(), id, receiver: Some(receiver) }
     }
 
     /// Waits until reads include everything that any node acknowledged before this call.

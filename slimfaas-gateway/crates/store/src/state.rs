@@ -18,11 +18,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, fixed, record};
+use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 
 use crate::state::entry::{Batch, BatchReply, decode_entry};
+use crate::state::jobs::command::JobCommand;
 use crate::state::jobs::plan::JobRegistry;
-use crate::state::queue::command::{Command, Reply, StateEffect};
+use crate::state::queue::call::IdempotencyKey;
+use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
 use crate::state::queue::plan::{Queue, queued_request};
+use crate::state::queue::request::RequestPhase;
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair};
 
 /// The number of the row with a node's [`PeerSession`]; batches count from 1.
@@ -96,7 +100,7 @@ impl ReplicatedState {
         let mut replies = Vec::with_capacity(batches.len());
         for mut batch in batches {
             for command in &mut batch.commands {
-                if let Command::Enqueue(enqueue) = command {
+                if let Some(enqueue) = command.enqueued() {
                     enqueue.position.entry = index;
                 }
             }
@@ -168,9 +172,59 @@ impl ReplicatedState {
                 self.jobs.correct_schedules(corrected_ms, since_ms, tables)?;
                 self.queue.apply(command, tables, effects)
             }
+            Command::KeyedJob { key, command } => self.keyed_job(key, command, tables),
+            Command::Tick { schedule, planned_ms, is_exclusive, work } => {
+                self.tick(schedule, planned_ms, is_exclusive, work, tables, effects)
+            }
             command => self.queue.apply(command, tables, effects),
         };
         batch.commands.into_iter().map(apply).collect()
+    }
+
+    fn keyed_job(&mut self, key: IdempotencyKey, command: JobCommand, tables: &mut impl Tables) -> Result<Reply> {
+        let (id, job) = match &command {
+            JobCommand::Run(run) => (run.id.0, run.job.clone()),
+            JobCommand::Schedule { id, job, .. } => (id.0, job.clone()),
+            _ => return Ok(Reply::Stale),
+        };
+        if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
+            return Ok(reply);
+        }
+        let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
+        if reply == Reply::Done {
+            self.queue.put_job_key(tables, key, &job, id)?;
+        }
+        Ok(reply)
+    }
+
+    fn tick(
+        &mut self,
+        id: ScheduleId,
+        planned_ms: u64,
+        is_exclusive: bool,
+        work: ScheduledWork,
+        tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Reply> {
+        let now_ms = self.queue.clock_ms();
+        let Some(last) = self.jobs.due(id, planned_ms, now_ms).map(|schedule| schedule.last_work) else {
+            return Ok(Reply::Stale);
+        };
+        let is_unfinished = match (last.filter(|_| is_exclusive), &work) {
+            (None, _) => false,
+            (Some(last), ScheduledWork::Run(_)) => self.jobs.is_unfinished(RunId(last)),
+            (Some(last), ScheduledWork::Call(_)) => queued_request(tables, RequestId(last))?
+                .is_some_and(|queued| !matches!(queued.phase, RequestPhase::Dead { .. })),
+        };
+        let (last, reply) = match work {
+            _ if is_unfinished => (last, Reply::Skipped),
+            ScheduledWork::Run(run) => (Some(run.id.0), self.jobs.apply(JobCommand::Run(run), now_ms, tables)?),
+            ScheduledWork::Call(call) => (Some(call.id.0), self.queue.apply(Command::Enqueue(call), tables, effects)?),
+        };
+        if matches!(reply, Reply::Done | Reply::Skipped) {
+            self.jobs.record_tick(id, planned_ms, last, tables)?;
+        }
+        Ok(reply)
     }
 
     /// Starts a session unless it exists: a new process of a node counts its batches from 1 again.
@@ -215,8 +269,8 @@ impl ReplicatedState {
 /// Copies those requests of an entry that are still needed to a table, before the entry is purged.
 pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
     let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
-    for command in batches.into_iter().flat_map(|batch| batch.commands) {
-        let Command::Enqueue(enqueue) = command else { continue };
+    for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
+        let Some(enqueue) = command.enqueued() else { continue };
         let Some(queued) = queued_request(tables, enqueue.id)? else { continue };
         // A batch that was proposed twice is in two entries; its requests name the first.
         if queued.position.entry == index {

@@ -96,6 +96,11 @@ pub trait CallerIndex: Send + Sync + 'static {
     fn identify_now(&self, _peer: SocketAddr) -> Option<Caller> {
         None
     }
+
+    /// Returns whether the cluster routes this address to a function that has private paths or guarded pods.
+    fn leads_to_private_function(&self, _address: IpAddr) -> bool {
+        false
+    }
 }
 
 /// Maps identities that the kernel has authenticated to callers. Must not block: it runs for every request to a private

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use slimfaas_model::cron::Cron;
+use slimfaas_model::cron::{ConcurrencyPolicy, Cron};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, EnvVar, Resources, RunSpec, RunState, ScheduleRequest};
@@ -246,6 +246,8 @@ pub(super) struct ScheduleRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     time_zone: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    concurrency_policy: Option<ConcurrencyPolicy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     args: Option<Vec<String>>,
     image: String,
     backoff_limit: u32,
@@ -267,6 +269,7 @@ pub(super) fn schedules(jobs: &Jobs, job: &FunctionId, definition: &Definition) 
         id: id.to_string(),
         schedule: request.schedule,
         time_zone: request.time_zone,
+        concurrency_policy: request.concurrency_policy,
         args: request.run.args,
         image: request.run.image.unwrap_or_default(),
         backoff_limit: spec.backoff_limit,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::Guard;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::peer::Peer;
 use slimfaas_model::problem::Problem;
 use slimfaas_peer::activity::PeerSilence;
@@ -216,10 +216,19 @@ impl StatusCollector {
                 oldest_seconds: oldest.get(&queue.id).map(age),
                 bytes: queue.bytes + queue.dead_bytes,
                 paused: queue.paused,
+                delayed: queue.retained.delayed,
+                blocked: queue.retained.blocked,
+                idempotency_keys: queue.retained.keys,
+                results: queue.retained.results,
+                callbacks: None,
             };
             (queue.id, row)
         };
-        store.queues().into_iter().map(row).collect()
+        let mut rows: BTreeMap<_, _> = store.queues().into_iter().map(row).collect();
+        for (id, callbacks) in Vec::from_iter(rows.extract_if(.., |id, _| id.is_part(StoredPart::Callbacks))) {
+            rows.entry(id.owner()).or_default().callbacks = Some(Box::new(callbacks));
+        }
+        rows
     }
 
     fn edges(&self, view: &View) -> Vec<EdgeRow> {
@@ -328,7 +337,8 @@ impl StatusCollector {
         let inside: f64 =
             edges.iter().filter(|edge| edge.source != "outside").map(|edge| edge.requests_per_second).sum();
         let called: f64 = edges.iter().map(|edge| edge.requests_per_second).sum();
-        let queues = || functions.iter().filter_map(|row| row.queue.as_ref());
+        let own = || functions.iter().filter_map(|row| row.queue.as_ref());
+        let queues = || own().chain(own().filter_map(|queue| queue.callbacks.as_deref()));
         let oldest = queues().filter_map(|queue| queue.oldest_seconds).min_by_key(|age| age.at);
         let sleep = functions.iter().map(|row| Sleep::of(row, row.now / 1000)).fold(Sleep::default(), Sleep::and);
         Summary {

@@ -10,7 +10,9 @@ use serde::{Serialize, Serializer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::schedule::Schedule;
-use slimfaas_model::spec::{CONCURRENCY_DEFAULT, CallPolicy, Dependency, FunctionSpec, ScaleBehavior, ScaleSpec};
+use slimfaas_model::spec::{
+    CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior, ScaleSpec, ScheduledCall,
+};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_scaler::explain::Explanation;
 use slimfaas_table::pod::Pod;
@@ -90,7 +92,7 @@ impl Entry for FunctionRow {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct QueueRow {
     pub(super) ready: u64,
@@ -100,6 +102,13 @@ pub(super) struct QueueRow {
     pub(super) oldest_seconds: Option<Age>,
     pub(super) bytes: u64,
     pub(super) paused: bool,
+    pub(super) delayed: u64,
+    pub(super) blocked: u64,
+    pub(super) idempotency_keys: u64,
+    pub(super) results: u64,
+    /// The queue of callbacks to other servers, while it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) callbacks: Option<Box<QueueRow>>,
 }
 
 /// Requests of one caller to one function.
@@ -252,6 +261,30 @@ impl<'a> NodeObject<'a> {
     }
 }
 
+/// The settings of durable calls, without the bodies, queries and URL paths that may be secret.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DurableObject {
+    result_ttl_seconds: u64,
+    callback_targets: Vec<String>,
+    schedules: Vec<ScheduledCall>,
+}
+
+impl DurableObject {
+    fn of(spec: &DurableSpec) -> Self {
+        let targets = spec.callback_urls.iter().map(|url| match &url.origin {
+            Some(base) => base.origin(),
+            None => url.to_string(),
+        });
+        let schedules = spec.schedules.iter().map(|call| {
+            let path = call.path.as_ref().and_then(|target| target.split('?').next()).map(str::to_owned);
+            ScheduledCall { path, body: None, ..call.clone() }
+        });
+        let result_ttl_seconds = spec.result_ttl.as_secs();
+        Self { result_ttl_seconds, callback_targets: targets.collect(), schedules: schedules.collect() }
+    }
+}
+
 /// The serialized form of a function. Without a token, only the fields of [`FunctionObject::public`] have values.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -290,6 +323,8 @@ pub(super) struct FunctionObject<'a> {
     steps: Vec<StepRow>,
     image: Option<&'a str>,
     queue: Option<&'a QueueRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    durable: Option<DurableObject>,
     problems: Vec<&'a Problem>,
 }
 
@@ -345,6 +380,7 @@ impl<'a> FunctionObject<'a> {
             timeout_second_before_set_replicas_min: spec.idle_timeout.as_secs(),
             number_parallel_request: spec.concurrency.per_function.unwrap_or(CONCURRENCY_DEFAULT),
             number_parallel_request_per_pod: spec.concurrency.per_pod.unwrap_or(CONCURRENCY_DEFAULT),
+            durable: (spec.durable != DurableSpec::default()).then(|| DurableObject::of(&spec.durable)),
             schedule: spec.schedule.as_ref().map(ScheduleObject::of),
             scale: spec.scale.as_ref().map(ScaleObject::of),
             retry: Some(RetryObject {

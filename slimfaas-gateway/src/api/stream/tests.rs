@@ -77,7 +77,8 @@ fn reading() -> StatusReading {
             dead: 2,
             oldest_seconds: Some(Age { at: NOW - 42_000, now: NOW }),
             bytes: 4096,
-            paused: false,
+            delayed: 4,
+            ..QueueRow::default()
         }),
     };
     StatusReading {

@@ -10,9 +10,14 @@ const SEEDS: u64 = 50;
 /// Runs seeds until an invariant is violated, which must be one of `expected`.
 #[track_caller]
 fn check(planted: Planted, kinds: &[Fault], expected: &[&str]) {
+    check_with(0, planted, kinds, expected);
+}
+
+#[track_caller]
+fn check_with(keyed: usize, planted: Planted, kinds: &[Fault], expected: &[&str]) {
     let found = (1..=SEEDS).find_map(|seed| {
         let scenario = Scenario { size: 3, kinds: kinds.to_vec(), every_ms: 400 };
-        let options = |planted| Options { steps: 8000, planted, scenario: Some(scenario.clone()), shown: None };
+        let options = |planted| Options { steps: 8000, keyed, planted, scenario: Some(scenario.clone()), shown: None };
         let (invariant, problem) = run(seed, options(Some(planted))).violation?;
         assert_eq!(run(seed, options(None)).violation, None, "seed {seed} is sound without the bug");
         Some((seed, invariant, problem))
@@ -50,4 +55,16 @@ fn runs_that_are_started_twice_are_found() {
 #[test]
 fn voters_that_shrink_with_an_orderly_stop_are_found() {
     check(Planted::LeavingStops, &[Fault::StopAll], &["lost", "progress", "problems"]);
+}
+
+#[test]
+fn each_broken_guarantee_of_durable_calls_is_found() {
+    for (planted, expected) in [
+        (Planted::ShortLivedKeys, "once"),
+        (Planted::ResurrectedCalls, "result"),
+        (Planted::IgnoredOrder, "order"),
+        (Planted::IgnoredDelays, "early"),
+    ] {
+        check_with(8, planted, &[Fault::Kill], &[expected]);
+    }
 }

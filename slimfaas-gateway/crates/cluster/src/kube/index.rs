@@ -371,6 +371,15 @@ impl Index {
         Some(&self.pods.get(uid)?.facts)
     }
 
+    /// Returns whether a pod or a Service of a restricted function has this address.
+    pub(super) fn leads_to_private_function(&self, ip: IpAddr) -> bool {
+        let pods = self.by_ip.get(&ip).into_iter().flatten().filter_map(|uid| self.pods.get(uid));
+        let is_selected = |parsed: &&Parsed| parsed.services.iter().any(|service| service.addresses.contains(&ip));
+        let selected = self.workloads.values().filter_map(|tracked| tracked.parsed.as_ref()).filter(is_selected);
+        let mut functions = pods.filter_map(|pod| self.owner(&pod.facts)?.parsed.as_ref()).chain(selected);
+        functions.any(|parsed| parsed.spec.is_restricted())
+    }
+
     /// Returns the caller with this workload digest. It is untrusted if any of its pods is, since they share a tag.
     pub(super) fn identified(&self, workload: NameDigest, gateway: Option<&PodOwner>) -> Option<Caller> {
         let (_, uid) = self.by_digest.get(&workload)?.first()?;

@@ -1,6 +1,7 @@
-//! A Service, reduced to what the choice of a function's port needs. Pure.
+//! A Service, reduced to what the choice of a function's port and the check of callbacks need. Pure.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
@@ -13,6 +14,8 @@ pub(super) struct ServiceFacts {
     pub(super) uid: Uid,
     pub(super) name: String,
     pub(super) is_headless: bool,
+    /// The cluster IPs.
+    pub(super) addresses: Vec<IpAddr>,
     /// The TCP ports, in the order of the manifest.
     pub(super) ports: Vec<ServicePort>,
     namespace: String,
@@ -29,6 +32,7 @@ impl ServiceFacts {
             uid: object.metadata.uid?.into(),
             name: object.metadata.name?,
             is_headless: spec.cluster_ip.as_deref() == Some("None"),
+            addresses: spec.cluster_ips.iter().flatten().filter_map(|address| address.parse().ok()).collect(),
             ports,
             namespace: object.metadata.namespace?,
             selector: spec.selector.filter(|selector| !selector.is_empty())?,

@@ -485,6 +485,26 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
+        names: &["SlimFaas__Queue__CallbackNetworks"],
+        default: "",
+        doc: "Addresses that [result callbacks](durable-calls.md#result-callbacks) may connect to: \
+              `public,10.96.7.1/32`. The default is `public`, which excludes the cluster's own networks, and in local \
+              mode this machine too. `none` allows only callbacks to functions. Link-local addresses and the pods \
+              and Services of private functions are never allowed.",
+        value: List("`public`, IP addresses and networks, separated by commas; or `none`", |draft, text| {
+            set(&mut draft.config.callback_networks, values::callback_networks(text).map(Some))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__IdentityHeaders"],
+        default: "",
+        doc: "Headers in which your ingress names the user, besides [those that are recognized](durable-calls.md#idempotency). \
+              Users with different values do not share idempotency keys.",
+        value: List("names of headers, separated by commas", |draft, text| {
+            set(&mut draft.config.identity_headers, values::header_names(text))
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__Queue__DeadLetters"],
         default: "10000",
         doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it the oldest are \

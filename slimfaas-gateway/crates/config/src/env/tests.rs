@@ -84,6 +84,8 @@ fn the_defaults() {
         traffic_threads: std::thread::available_parallelism().expect("known here").get(),
         fast_path: true,
         trusted_proxies: vec![],
+        callback_networks: None,
+        identity_headers: Vec::new(),
         hides_private: false,
         cors: CorsOrigins::Any,
         allowed_hosts: vec![],
@@ -170,6 +172,7 @@ fn other_limits() -> Limits {
 
 /// The options' defaults replace every field of the draft.
 #[test]
+#[expect(clippy::too_many_lines, reason = "it lists all fields")]
 fn every_field_has_an_option() {
     let second = Duration::from_secs(1);
     let config = Config {
@@ -183,6 +186,8 @@ fn every_field_has_an_option() {
         fast_path: false,
         // Nothing by default.
         trusted_proxies: vec![],
+        callback_networks: None,
+        identity_headers: Vec::new(),
         hides_private: false,
         cors: CorsOrigins::Listed(vec![]),
         // Nothing by default.

@@ -6,6 +6,7 @@ use std::str::FromStr as _;
 use std::time::Duration;
 
 use slimfaas_model::address::Address;
+use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::host;
 use slimfaas_model::network::IpNetwork;
 
@@ -157,6 +158,18 @@ pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, String> {
     items.map(|item| item.parse().map_err(|error| format!("{item:?} {error}"))).collect()
 }
 
+pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, String> {
+    let mut allowed = CallbackNetworks::default();
+    for item in entries(text).filter(|item| !item.eq_ignore_ascii_case("none")) {
+        if item.eq_ignore_ascii_case("public") {
+            allowed.has_public = true;
+        } else {
+            allowed.networks.append(&mut networks(item)?);
+        }
+    }
+    Ok(allowed)
+}
+
 /// Parses `*` or comma-separated CORS origins.
 ///
 /// # Errors
@@ -196,6 +209,13 @@ pub fn hosts(text: &str) -> Result<Vec<String>, String> {
         is_name.then(|| name.trim_end_matches('.').to_ascii_lowercase()).ok_or_else(invalid)
     };
     entries(text).map(read).collect()
+}
+
+/// Parses comma-separated names of HTTP headers to lower case.
+pub(super) fn header_names(text: &str) -> Result<Vec<String>, String> {
+    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    let invalid = |name| format!("allowed: names of headers such as X-Member; found {name:?}");
+    entries(text).map(|name| is_name(name).then(|| name.to_ascii_lowercase()).ok_or_else(|| invalid(name))).collect()
 }
 
 /// Parses comma-separated domains to lower case.

@@ -150,7 +150,11 @@ impl Arrival {
     }
 
     /// Runs `work` and drops it if the grant is revoked.
-    pub(crate) async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the grant is revoked before `work` ends.
+    pub async fn unless_revoked<T>(&self, work: impl Future<Output = T>) -> Result<T, Revoked> {
         tokio::select! {
             biased; // finished work counts
             done = work => Ok(done),

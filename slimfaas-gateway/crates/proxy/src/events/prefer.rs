@@ -1,4 +1,4 @@
-//! The response that a publisher prefers (`Prefer`, RFC 7240).
+//! The response that a client prefers (`Prefer`, RFC 7240).
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ pub(crate) const PREFER: HeaderName = HeaderName::from_static("prefer");
 
 /// The supported preferences; others are ignored, as the RFC requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Preferences {
+pub struct Preferences {
     /// `return=representation`: a report of all deliveries.
     pub(crate) representation: bool,
-    /// `respond-async` (zero) or `wait=seconds`: the longest wait for deliveries.
-    pub(crate) wait: Option<Duration>,
+    /// `respond-async` (zero) or `wait=seconds`: the longest wait for deliveries, or for a result.
+    pub wait: Option<Duration>,
 }
 
 impl Preferences {
-    pub(crate) fn of(headers: &HeaderMap) -> Self {
+    /// Parses all `Prefer` headers.
+    pub fn of(headers: &HeaderMap) -> Self {
         let mut preferences = Self::default();
         let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
         for preference in values.flat_map(|value| value.split(',')) {

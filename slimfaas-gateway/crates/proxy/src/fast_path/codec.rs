@@ -12,7 +12,6 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
-use slimfaas_model::request::PayloadHead;
 
 use crate::headers::{is_hop_by_hop, is_reserved, prepare_response};
 use crate::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
@@ -163,14 +162,13 @@ impl FastPathRequest {
         FunctionCall { name: self.name(), is_by_host: self.is_by_host, path, path_offset: self.prefix }
     }
 
-    /// Encodes the head for the Raft log.
-    pub fn payload_head(&self) -> PayloadHead {
+    /// Returns the target and the headers of an asynchronous call, as they are stored.
+    pub fn target_and_headers(&self) -> (Cow<'_, str>, Vec<(&str, &[u8])>) {
         let inner = self.text(self.prefix..self.target);
         // `/async-function/name` or `/async-function/name?query`
         let target = if inner.starts_with('/') { Cow::from(inner) } else { format!("/{inner}").into() };
         let traceparent = self.traceparent.iter().map(|value| ("traceparent", value.as_bytes()));
-        let headers: Vec<_> = traceparent.chain(self.headers()).collect();
-        PayloadHead::new(self.method.as_str(), &target, &headers)
+        (target, traceparent.chain(self.headers()).collect())
     }
 
     /// `X-Forwarded-For` as the client sent it.

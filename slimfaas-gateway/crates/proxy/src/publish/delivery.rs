@@ -259,7 +259,7 @@ async fn attempt(
     let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
     let id = function.map(|function| &function.id);
     let may_call = |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));
-    let ended = match exchange::send(&core.pool, id, endpoint, &outbound, &may_call, policy.http_timeout).await {
+    let ended = match exchange::send(&core.pool, id, endpoint, &outbound, &may_call, policy.http_timeout, None).await {
         Ok(response) => EventAttempt::Response(response),
         Err(ForwardFailure::Unsent(_)) => EventAttempt::Failed(DeliveryOutcome::Unreachable),
         Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {

@@ -12,6 +12,7 @@ use slimfaas_runtime::clock;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::h1::{H1Body, ResponseFault};
+use crate::deliver::{ResponsePart, ResponseSink};
 use crate::request_body::{BodyFault, UploadNote};
 
 /// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body takes little CPU.
@@ -99,11 +100,20 @@ impl FunctionBody {
     }
 }
 
-/// Reads and drops a body of any size, then finishes the upload or returns the connection to the pool.
-pub(super) async fn discard(mut incoming: FunctionBody, status: u16) -> Result<(), ResponseFault> {
+/// Reads a body of any size, then finishes the upload or returns the connection to the pool. `sink` gets the data for as
+/// long as its receiver exists.
+pub(super) async fn consume(
+    mut incoming: FunctionBody,
+    status: u16,
+    sink: Option<&ResponseSink>,
+) -> Result<(), ResponseFault> {
     let mut allowance = DISCARD_BURST_BYTES;
     while let Some(frame) = poll_fn(|cx| incoming.poll_frame(cx)).await.transpose()? {
-        allowance = allowance.saturating_sub(frame.into_data().map_or(0, |data| data.len()).max(FRAME_BYTES_MIN));
+        let data = frame.into_data().unwrap_or_default();
+        allowance = allowance.saturating_sub(data.len().max(FRAME_BYTES_MIN));
+        if let Some(sink) = sink {
+            let _unwanted = sink.send(ResponsePart::Data(data)).await.is_err();
+        }
         if allowance == 0 {
             tokio::time::sleep(DISCARD_PAUSE).await;
             allowance = DISCARD_STEP_BYTES;

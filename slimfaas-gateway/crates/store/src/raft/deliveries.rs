@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::state::queue::call::INLINE_RESPONSE_BYTES_MAX;
 use crate::state::queue::request::QueuedRequest;
 
 /// Memory of a delivery without its request: a task, and a connection with its buffers.
@@ -38,7 +39,9 @@ impl DeliveryMemory {
 impl DeliveryPermit {
     /// Returns `None` if the request's function would use more than is free, so that some remains for the others.
     pub(super) fn acquire(memory: &Arc<Mutex<DeliveryMemory>>, queued: &QueuedRequest) -> Option<Self> {
-        let bytes = DELIVERY_BYTES + queued.position.bytes + queued.body_file.map_or(0, |_| FILE_BUFFER_BYTES);
+        let response = if queued.receivers() > 0 { INLINE_RESPONSE_BYTES_MAX as u64 } else { 0 };
+        let bytes =
+            DELIVERY_BYTES + response + queued.position.bytes + queued.body_file.map_or(0, |_| FILE_BUFFER_BYTES);
         let (mut locked, function) = (memory.lock(), queued.function);
         let used = Some(locked.used.get(&function).unwrap_or(&0) + bytes).filter(|used| *used <= locked.free)?;
         locked.used.insert(function, used);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::RngCore;
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::workers;
 use tokio::sync::{mpsc, watch};
@@ -87,6 +88,8 @@ pub(crate) struct StoreShared {
     pub(super) queues: Mutex<QueueCounters>,
     /// The last [`ENDED_KEPT`] requests that have succeeded, oldest first.
     pub(super) ended: Mutex<VecDeque<RequestRecord>>,
+    /// Calls whose result a long poll awaits.
+    pub(super) awaited: Mutex<BTreeMap<RequestId, watch::Sender<()>>>,
     pub(super) retention: Mutex<LogRetention>,
     effects: mpsc::UnboundedSender<Effect>,
     pub(super) deliveries: Arc<Mutex<DeliveryMemory>>,
@@ -232,6 +235,7 @@ impl StoreShared {
             applied: Mutex::default(),
             queues: Mutex::default(),
             ended: Mutex::default(),
+            awaited: Mutex::default(),
             retention: Mutex::new(LogRetention::new(budget, 0)),
             effects,
             deliveries: DeliveryMemory::new(budget.deliveries),
@@ -356,6 +360,11 @@ impl StoreShared {
 
     pub(super) fn emit(&self, effect: Effect) {
         let _gone = self.effects.send(effect).is_err();
+    }
+
+    /// Wakes the long polls of a call that has ended.
+    pub(super) fn notify_ended(&self, id: RequestId) {
+        self.awaited.lock().remove(&id);
     }
 
     /// Voids all assignments to this process. It registers again with another incarnation.

@@ -160,7 +160,8 @@ fn entries_and_rows_have_their_format() {
 fn replies_have_their_format() {
     let limits = Limit::ALL.map(Reply::Refused);
     let others = [Reply::Done, Reply::Stale, Reply::Changed { count: 1000, more: true }];
-    let replies = limits.into_iter().chain(others).collect();
+    let durable = [Reply::Duplicate { id: [1; 16], secret: None }, Reply::KeyReused, Reply::Skipped];
+    let replies = limits.into_iter().chain(others).chain(durable).collect();
     let mut text = String::new();
     for reply in [BatchReply::Applied(replies), BatchReply::NotUp, BatchReply::Settled] {
         let row = reply.to_row();

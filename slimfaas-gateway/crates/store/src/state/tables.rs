@@ -21,7 +21,7 @@ pub enum StateTable {
     Ready = 5,
     /// Peer, sequence number → request that the peer is delivering.
     Held = 6,
-    /// Time, sequence number → request whose timer is due then.
+    /// Time, sequence number → request whose timer is due then, or the key or result that expires then.
     Timers = 7,
     /// Function's number, sequence number → dead letter.
     Dead = 8,
@@ -37,10 +37,18 @@ pub enum StateTable {
     JobSchedules = 13,
     /// Function, part's number → part of its API document.
     Documents = 14,
+    /// Digest of an idempotency key → the request that it was first used for.
+    Keys = 15,
+    /// Request id → the outcome and response of a call that has ended.
+    Results = 16,
+    /// Digest of an ordering key, sequence number → unfinished request. Only the first of a key is not blocked.
+    Ordered = 17,
+    /// Function's number, sequence number → request that is delayed or blocked.
+    Deferred = 18,
 }
 
 impl StateTable {
-    pub(crate) const ALL: [Self; 15] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::Meta,
         Self::Functions,
         Self::Nodes,
@@ -56,6 +64,10 @@ impl StateTable {
         Self::JobSpecs,
         Self::JobSchedules,
         Self::Documents,
+        Self::Keys,
+        Self::Results,
+        Self::Ordered,
+        Self::Deferred,
     ];
 
     pub(crate) fn of(number: u8) -> Option<Self> {
@@ -80,6 +92,10 @@ impl StateTable {
             Self::JobSpecs => "job_specs",
             Self::JobSchedules => "job_schedules",
             Self::Documents => "documents",
+            Self::Keys => "keys",
+            Self::Results => "results",
+            Self::Ordered => "ordered",
+            Self::Deferred => "deferred",
         }
     }
 }

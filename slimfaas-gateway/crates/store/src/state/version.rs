@@ -11,8 +11,11 @@ use crate::state::tables::{Result, TableError};
 /// Version of a new cluster before its first [`Command::Version`].
 pub const VERSION_FIRST: u32 = 1;
 
+/// Version that adds durable calls: results, idempotency keys, delays, ordering keys, callbacks and cron for functions.
+pub const VERSION_DURABLE_CALLS: u32 = 2;
+
 /// Latest version whose rules this release has.
-pub const VERSION_MAX: u32 = 1;
+pub const VERSION_MAX: u32 = VERSION_DURABLE_CALLS;
 
 impl Command {
     /// Returns the first cluster version in which the command may be proposed.
@@ -38,6 +41,9 @@ impl Command {
             | Self::Document(_)
             | Self::Expire { .. }
             | Self::Version(_) => VERSION_FIRST,
+            Self::Submit { .. } | Self::Finish { .. } | Self::Cancel(_) | Self::KeyedJob { .. } | Self::Tick { .. } => {
+                VERSION_DURABLE_CALLS
+            }
         }
     }
 }

@@ -26,6 +26,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "OpenPorts"
         | "AllowedCallers"
         | "Hosts"
+        | "CallbackUrls"
         | "SessionAffinity"
         | "NoWakePaths"
         | "NoWakeUserAgents"
@@ -39,6 +40,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         // They fail closed instead of keeping their last value.
         "CloseAfterRequestBody" | "Cors" => &[],
         "DependsOn" => &["[", "[1]"],
+        "Schedules" => &["", "x", "{}", "["],
         _ => &["", "x", "-1", "1e3", "[]", "4294967296", "nul"],
     }
 }

@@ -83,9 +83,13 @@ impl StoreAdmin {
         let tail = tail.into_iter().flatten().map(|entry| -> tables::Result<_> {
             let (index, content) = entry?;
             let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
-            for command in batches.into_iter().flat_map(|batch| batch.commands) {
+            for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
+                bodies.extend(command.enqueued().and_then(|enqueue| Some((enqueue.id, enqueue.body_file?))));
                 match command {
-                    Command::Enqueue(enqueue) => bodies.extend(enqueue.body_file.map(|file| (enqueue.id, file))),
+                    Command::Finish { id, response, .. } => {
+                        bodies.extend(response.body.files());
+                        ended.extend(matches!(response.status, 200 | 201 | 203..300).then_some(id));
+                    }
                     Command::Delete(id)
                     | Command::Complete { id, end: AttemptEnd::Status(200 | 201 | 203..300), .. } => {
                         ended.insert(id);

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use openraft::{CommittedLeaderId, EntryPayload};
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::call::CallSecret;
+use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RequestId, RunId, ScheduleId};
 use slimfaas_model::request::BodyFile;
 
@@ -13,7 +14,10 @@ use crate::state::documents::command::{DocumentCommand, DocumentPart};
 use crate::state::entry::{Batch, encode_entry};
 use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use crate::state::jobs::plan::AHEAD_MAX_MS;
-use crate::state::queue::command::{Command, Enqueue, QueueQuota};
+use crate::state::queue::call::{
+    CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent, ResultRetention, Start,
+};
+use crate::state::queue::command::{Command, Enqueue, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
 use crate::state::queue::request::{ATTEMPTS_KEPT, AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::queue::retry::LOSSES_FREE;
@@ -32,7 +36,9 @@ pub(super) fn entries() -> Vec<LogEntry> {
     let mut log = ScenarioLog { entries: Vec::new(), term: 1, now_ms: 10 * DAY_MS, last_id: 0 };
     log.push(EntryPayload::Membership(Membership::new(vec![[A.node].into()], ())));
     log.each([Command::Version(VERSION_MAX), Command::Version(VERSION_MAX), Command::Due]);
-    for part in [limits, dead_letters, peers, attempts, phases, timers, sessions, runs, schedules, documents] {
+    for part in
+        [limits, dead_letters, peers, attempts, phases, timers, sessions, runs, schedules, documents, durable, ticks]
+    {
         part(&mut log);
     }
     for _ in 0..EPOCHS_KEPT {
@@ -284,4 +290,70 @@ fn documents(log: &mut ScenarioLog) {
         log.entry([Command::Document(DocumentCommand::Put(part))]);
     }
     log.each(["a", "a"].map(|name| Command::Document(DocumentCommand::Remove { function: function(name) })));
+}
+
+fn key(digest: [u8; 16], fingerprint: u8) -> IdempotencyKey {
+    IdempotencyKey { digest, fingerprint: [fingerprint; 16], retention_ms: 2 * TIMEOUT_MS }
+}
+
+/// Stores a call with all options, and returns its id.
+fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
+    let id = log.id();
+    let (queue, target) = (function("durable").part(StoredPart::Callbacks), "http://a/".to_owned());
+    let (policy, traceparent) = (request(id, "", &[]).policy, Some("t".into()));
+    let options = |fingerprint, callback| CallOptions {
+        key: Some(key(id.0, fingerprint)),
+        start,
+        ordering: Some([1; 16]),
+        result: Some(ResultRetention { secret: CallSecret { bytes: id.0 }, ttl_ms: TIMEOUT_MS }),
+        callback,
+    };
+    let callback = CallbackTarget { id: log.id(), queue, target, policy, is_internal: false, traceparent };
+    let all = [options(1, Some(callback)), options(1, None), options(2, None)];
+    log.entry(all.map(|options| Command::Submit { enqueue: request(id, "durable", &[0]), options: Box::new(options) }));
+    id
+}
+
+fn durable(log: &mut ScenarioLog) {
+    let file = BodyFile { digest: [1; 32], bytes: 1000 };
+    log.entry([Command::PeerUp(A), budget("durable", 2)]);
+    // The smaller quotas drop bodies, and then reject calls.
+    for (function_requests, function_bytes) in [(99, 1 << 20), (99, 9000), (99, 3000), (2, 1 << 20)] {
+        log.entry([Command::Limits(QueueQuota { function_requests, function_bytes, ..QueueQuota::default() })]);
+        let files = ResponseContent::Files { ids: vec![log.id(), log.id()], file };
+        let dropped = ResponseContent::Dropped(DropReason::TooLarge);
+        for (status, body) in [(200, files), (404, ResponseContent::Inline("body".into())), (500, dropped)] {
+            let ids = [Start::Now, Start::After(DELAY_MS), Start::At(log.now_ms + DAY_MS)].map(|at| submit(log, at));
+            let response = CallResponse { status, headers: vec![("content-type".to_owned(), "a/b".into())], body };
+            let finish = Command::Finish { id: ids[0], attempt: 1, end: AttemptEnd::Status(status), response };
+            log.each([finish.clone(), finish, Command::Cancel(ids[0]), complete(ids[0], 2, 500)]);
+            log.now_ms += DELAY_MS;
+            log.each([Command::Due, Command::Replay(ids[0]), Command::Callback { id: ids[1], succeeded: true }]);
+            log.each([complete(ids[1], 1, 202), Command::Purge { function: function("durable"), max: 9 }]);
+        }
+        for _ in 0..3 {
+            log.now_ms += DAY_MS;
+            log.entry([Command::Due]);
+        }
+    }
+}
+
+fn ticks(log: &mut ScenarioLog) {
+    log.entry([Command::Limits(QueueQuota::default())]);
+    let (run, schedule) = (new_run(RunId(log.id().0), "keyed", 99, 99), ScheduleId([7; 16]));
+    let keyed =
+        |fingerprint| Command::KeyedJob { key: key([9; 16], fingerprint), command: JobCommand::Run(run.clone()) };
+    log.each([keyed(1), keyed(1), keyed(2), Command::Job(JobCommand::See { id: schedule, job: function("keyed") })]);
+    for is_call in [false, true] {
+        for is_exclusive in [true, true, false] {
+            log.now_ms += 2 * TIMEOUT_MS;
+            let work = match is_call {
+                true => ScheduledWork::Call(request(log.id(), "ticks", &[])),
+                false => ScheduledWork::Run(new_run(RunId(log.id().0), "keyed", 99, 99)),
+            };
+            let tick = Command::Tick { schedule, planned_ms: log.now_ms, is_exclusive, work };
+            log.each([tick.clone(), tick, Command::Due]);
+        }
+        log.entry([Command::Job(JobCommand::Delete { id: run.id })]);
+    }
 }

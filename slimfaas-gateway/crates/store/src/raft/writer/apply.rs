@@ -138,6 +138,7 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
         }
         StateEffect::Revoked { id, attempt, from } if from == me => shared.emit(Effect::Revoke { id, attempt }),
         StateEffect::BodyReleased { id, file } => shared.emit(Effect::ReleaseBody { id, file }),
+        StateEffect::Ended(id) => shared.notify_ended(id),
         StateEffect::PeerGone(run) if run == me => shared.change_incarnation(),
         StateEffect::Assigned(_) | StateEffect::Revoked { .. } | StateEffect::PeerGone(_) => {}
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use slimfaas_model::codec::{Codec, record, tagged};
+use slimfaas_model::codec::{Codec, record, tagged, trailing};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 
@@ -89,12 +89,14 @@ record! {
     /// The stored state of a schedule.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct JobSchedule {
-        /// Job whose runs the schedule queues.
+        /// Job whose runs the schedule queues, or the schedules' part of a function.
         pub job: FunctionId,
         /// Last instant for which the schedule fired, or else its creation time, in Unix milliseconds.
         pub last_ms: u64,
         /// A [`slimfaas_model::job::ScheduleRequest`] as JSON; empty if the schedule belongs to a definition.
         pub spec: Bytes,
+        /// Id of the last run or call that [`crate::state::queue::command::Command::Tick`] queued.
+        pub last_work: Option<[u8; 16]> as trailing,
     }
 }
 
@@ -164,12 +166,17 @@ impl JobRegistry {
                 let run = JobRun { job, order: self.next_order, queued_ms, ttl_ms, phase };
                 if self.runs.contains_key(&id) { Reply::Stale } else { self.put(id, run, tables)? }
             }
-            JobCommand::Schedule { id, job, spec, job_max, total_max } => {
-                self.schedule(id, JobSchedule { job, last_ms: now_ms, spec }, (job_max, total_max), tables)?
-            }
-            JobCommand::See { id, job } if !self.schedules.contains_key(&id) => {
-                self.put_schedule(id, JobSchedule { job, last_ms: now_ms, spec: Bytes::new() }, tables)?
-            }
+            JobCommand::Schedule { id, job, spec, job_max, total_max } => self.schedule(
+                id,
+                JobSchedule { job, last_ms: now_ms, spec, last_work: None },
+                (job_max, total_max),
+                tables,
+            )?,
+            JobCommand::See { id, job } if !self.schedules.contains_key(&id) => self.put_schedule(
+                id,
+                JobSchedule { job, last_ms: now_ms, spec: Bytes::new(), last_work: None },
+                tables,
+            )?,
             JobCommand::See { .. } => Reply::Stale,
             JobCommand::Unschedule { id } => self.unschedule(id, tables)?,
             JobCommand::Fire { schedule, planned_ms, run } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
@@ -286,6 +293,35 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
+    /// Returns the schedule if it may fire for this instant.
+    pub(crate) fn due(&self, id: ScheduleId, planned_ms: u64, now_ms: u64) -> Option<&JobSchedule> {
+        let schedule = self.schedules.get(&id)?;
+        // An instant in the future is rejected: otherwise a leader with a slower clock could fire it again.
+        if planned_ms <= schedule.last_ms || planned_ms > now_ms {
+            cov_mark::hit!(schedule_does_not_fire_twice);
+            return None;
+        }
+        Some(schedule)
+    }
+
+    pub(crate) fn is_unfinished(&self, id: RunId) -> bool {
+        self.runs.get(&id).is_some_and(|run| run.phase == RunPhase::Queued || run.holds_slot())
+    }
+
+    /// Records that a schedule has passed an instant.
+    pub(crate) fn record_tick(
+        &mut self,
+        id: ScheduleId,
+        last_ms: u64,
+        last_work: Option<[u8; 16]>,
+        tables: &mut impl Tables,
+    ) -> Result<()> {
+        if let Some(schedule) = self.schedules.get(&id).cloned() {
+            self.put_schedule(id, JobSchedule { last_ms, last_work, ..schedule }, tables)?;
+        }
+        self.save(tables)
+    }
+
     fn fire(
         &mut self,
         id: ScheduleId,
@@ -294,12 +330,7 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let Some(schedule) = self.schedules.get(&id).cloned() else { return Ok(Reply::Stale) };
-        // An instant in the future is rejected: otherwise a leader with a slower clock could fire it again.
-        if planned_ms <= schedule.last_ms || planned_ms > now_ms {
-            cov_mark::hit!(schedule_does_not_fire_twice);
-            return Ok(Reply::Stale);
-        }
+        let Some(schedule) = self.due(id, planned_ms, now_ms).cloned() else { return Ok(Reply::Stale) };
         if let Some(run) = run {
             let reply = self.run(run, now_ms, tables)?;
             if reply != Reply::Done {

@@ -1,13 +1,15 @@
 //! Commands that are proposed to the log, their replies and their effects.
 
 use bytes::Bytes;
+use slimfaas_model::call::CallSecret;
 use slimfaas_model::codec::{Codec, Reader, Result, Writer, record, tagged};
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::id::RequestId;
+use slimfaas_model::id::{RequestId, ScheduleId};
 use slimfaas_model::request::BodyFile;
 
 use crate::state::documents::command::{DocumentCommand, PART_BYTES};
-use crate::state::jobs::command::JobCommand;
+use crate::state::jobs::command::{JobCommand, NewRun};
+use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 
 tagged! {
@@ -72,7 +74,7 @@ tagged! {
             /// Maximum number of requests to change.
             max: u32,
         } = 13,
-        /// Deletes up to `max` requests of a function that wait for a slot, the oldest first.
+        /// Deletes up to `max` requests of a function that wait for a slot, a start time or an ordering key.
         Purge {
             /// Function whose queue changes.
             function: FunctionId,
@@ -101,6 +103,55 @@ tagged! {
         } = 19,
         /// Raises the cluster version; see [`crate::state::version`].
         Version(u32) = 20,
+        /// Stores a durable call, unless its idempotency key is known.
+        Submit {
+            /// The request.
+            enqueue: Enqueue,
+            /// Its options.
+            options: Box<CallOptions>,
+        } = 21,
+        /// Like [`Command::Complete`], with the response for the call's result or callback.
+        Finish {
+            /// Id of the queued request.
+            id: RequestId,
+            /// Sequence number of the attempt, from its assignment.
+            attempt: u32,
+            /// Outcome of the attempt.
+            end: AttemptEnd,
+            /// The response, which is kept if this attempt ends the call.
+            response: CallResponse,
+        } = 22,
+        /// Ends a call that is not a dead letter. An attempt in flight runs to its end, and is the last one.
+        Cancel(RequestId) = 23,
+        /// Stores a run or a schedule, unless the idempotency key is known.
+        KeyedJob {
+            /// The key.
+            key: IdempotencyKey,
+            /// [`JobCommand::Run`] or [`JobCommand::Schedule`].
+            command: JobCommand,
+        } = 24,
+        /// Like [`JobCommand::Fire`], for calls too, and with a concurrency policy.
+        Tick {
+            /// Id of the schedule.
+            schedule: ScheduleId,
+            /// Instant for which the schedule fires, in Unix milliseconds.
+            planned_ms: u64,
+            /// True to skip the instant while the schedule's last run or call is unfinished.
+            is_exclusive: bool,
+            /// The run or call to queue.
+            work: ScheduledWork,
+        } = 25,
+    }
+}
+
+tagged! {
+    /// The work that a schedule queues.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum ScheduledWork {
+        /// A run of a job.
+        Run(NewRun) = 0,
+        /// An asynchronous call of a function.
+        Call(Enqueue) = 1,
     }
 }
 
@@ -193,6 +244,17 @@ tagged! {
             /// True if more requests may remain for another command.
             more: bool,
         } = 3,
+        /// Nothing was stored: an equal request with this idempotency key was stored before.
+        Duplicate {
+            /// Id of its call, run or schedule.
+            id: [u8; 16],
+            /// Secret of its status URL, if it has one.
+            secret: Option<CallSecret>,
+        } = 4,
+        /// Nothing was stored: the idempotency key belongs to a different request.
+        KeyReused = 5,
+        /// The schedule's instant has passed without work, because the last one is unfinished.
+        Skipped = 6,
     }
 }
 
@@ -214,12 +276,16 @@ tagged! {
         AllJobRuns = 5,
         /// Requested schedules, of one job or of all jobs.
         JobSchedules = 6,
+        /// Requests of one function that wait for their start time or their ordering key.
+        FunctionDeferred = 7,
+        /// Bytes of those requests, and of the function's keys and results.
+        FunctionRetained = 8,
     }
 }
 
 impl Limit {
     /// All limits, in the order of their tags.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::FunctionRequests,
         Self::FunctionBytes,
         Self::TotalRequests,
@@ -227,6 +293,8 @@ impl Limit {
         Self::JobRuns,
         Self::AllJobRuns,
         Self::JobSchedules,
+        Self::FunctionDeferred,
+        Self::FunctionRetained,
     ];
 
     /// Returns the name that clients see in a rejection.
@@ -239,6 +307,8 @@ impl Limit {
             Self::JobRuns => "job_runs",
             Self::AllJobRuns => "all_job_runs",
             Self::JobSchedules => "job_schedules",
+            Self::FunctionDeferred => "function_deferred_elements",
+            Self::FunctionRetained => "function_retained_bytes",
         }
     }
 }
@@ -254,6 +324,8 @@ pub(crate) enum StateEffect {
     BodyReleased { id: RequestId, file: BodyFile },
     /// A process was removed, and may not have noticed.
     PeerGone(PeerRun),
+    /// The call has a result now.
+    Ended(RequestId),
 }
 
 /// One attempt to deliver a queued request, assigned to a gateway process.
@@ -273,21 +345,43 @@ pub struct Assignment {
     pub function: FunctionId,
     /// Timeout from sending the request to the end of the response, in milliseconds.
     pub timeout_ms: u64,
-    /// Time at which the request was queued, in milliseconds of log time.
+    /// Time from which the request could start, in milliseconds of log time.
     pub enqueued_ms: u64,
+    /// The result of [`CallOptions::receivers`]. If it is not zero, the attempt ends with [`Command::Finish`].
+    pub receivers: usize,
 }
 
 impl Command {
     /// Returns whether the command stores new work for a client.
     pub(crate) fn is_client_request(&self) -> bool {
-        matches!(self, Self::Enqueue(_) | Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. }))
+        let is_job = matches!(self, Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. }));
+        is_job || matches!(self, Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. })
+    }
+
+    /// Returns the request that the command stores.
+    pub(crate) fn enqueued(&mut self) -> Option<&mut Enqueue> {
+        match self {
+            Self::Enqueue(enqueue)
+            | Self::Submit { enqueue, .. }
+            | Self::Tick { work: ScheduledWork::Call(enqueue), .. } => Some(enqueue),
+            _ => None,
+        }
     }
 
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
         match self {
-            Self::Enqueue(enqueue) => enqueue.request.len() + 160,
-            Self::Job(command) => command.size_hint() + 1,
+            Self::Enqueue(enqueue) | Self::Tick { work: ScheduledWork::Call(enqueue), .. } => {
+                enqueue.request.len() + 160
+            }
+            Self::Submit { enqueue, options } => {
+                enqueue.request.len()
+                    + 256
+                    + options.callback.as_ref().map_or(0, |callback| callback.target.len() + 256)
+            }
+            Self::Finish { response: CallResponse { body: ResponseContent::Inline(body), .. }, .. } => body.len() + 256,
+            Self::Tick { work: ScheduledWork::Run(run), .. } => run.spec.len() + 256,
+            Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + 1,
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + 160,
             _ => 96,
         }

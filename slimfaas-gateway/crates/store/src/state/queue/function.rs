@@ -1,9 +1,14 @@
 //! The part of a function's queue that is in memory: slots and counters, but no requests.
 
-use slimfaas_model::codec::record;
-use slimfaas_model::function::FunctionId;
+use slimfaas_model::codec::{record, trailing};
+use slimfaas_model::function::{FunctionId, StoredPart};
 
+use crate::state::queue::call::{Retained, Retention};
+use crate::state::queue::command::QueueQuota;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
+
+/// Concurrency limit of one function's callbacks to other servers.
+const CALLBACK_SLOTS: u64 = 16;
 
 record! {
     /// Requests of one function by phase, and totals of those that are gone. Also the source of metrics and of the API.
@@ -25,12 +30,14 @@ record! {
         pub waiting: u64,
         /// Number of dead letters.
         pub dead: u64,
-        /// Bytes of all requests except dead letters.
+        /// Bytes of all requests except dead letters, with keys and results.
         pub bytes: u64,
         /// Bytes of the dead letters.
         pub dead_bytes: u64,
         /// Cumulative counters.
         pub totals: Totals,
+        /// Counters of durable calls.
+        pub retained: Retained as trailing,
     }
 }
 
@@ -59,23 +66,40 @@ impl FunctionQueue {
         self.ready + self.running + self.accepted + self.waiting
     }
 
+    /// Requests that wait for their start time or their ordering key. They do not keep the function awake.
+    pub fn deferred(&self) -> u64 {
+        self.retained.delayed + self.retained.blocked
+    }
+
+    /// Returns how many more bytes of this kind the function may retain, if all queues hold `total_bytes`. Its share is
+    /// half of what it may use, so that its other calls always have room.
+    pub fn retained_room(&self, kind: Retention, limits: &QueueQuota, total_bytes: u64) -> u64 {
+        let without_others = limits.total_bytes.saturating_sub(total_bytes.saturating_sub(self.bytes));
+        // A function never uses more than it leaves free.
+        let share = limits.function_bytes.min(without_others / 2) / 2;
+        (share / 8 * kind as u64).saturating_sub(self.retained.bytes)
+    }
+
     /// Returns whether the queue has nothing but totals, and can be removed.
     pub(crate) fn is_blank(&self) -> bool {
-        self.pending() == 0 && self.dead == 0 && self.slots == 0 && !self.paused
+        self.pending() == 0 && self.dead == 0 && self.retained.bytes == 0 && self.slots == 0 && !self.paused
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
-        !self.paused && self.running + self.accepted < u64::from(self.slots)
+        let slots = if self.id.is_part(StoredPart::Callbacks) { CALLBACK_SLOTS } else { self.slots.into() };
+        !self.paused && self.running + self.accepted < slots
     }
 
     pub(super) fn count(&mut self, queued: &QueuedRequest) {
         *self.counter(queued.phase) += 1;
         *self.byte_counter(queued.phase) += queued.bytes;
+        self.retained.bytes += deferred_bytes(queued);
     }
 
     pub(super) fn discount(&mut self, queued: &QueuedRequest) {
         *self.counter(queued.phase) -= 1;
         *self.byte_counter(queued.phase) -= queued.bytes;
+        self.retained.bytes -= deferred_bytes(queued);
     }
 
     fn counter(&mut self, phase: RequestPhase) -> &mut u64 {
@@ -85,10 +109,16 @@ impl FunctionQueue {
             RequestPhase::Accepted { .. } => &mut self.accepted,
             RequestPhase::Waiting => &mut self.waiting,
             RequestPhase::Dead { .. } => &mut self.dead,
+            RequestPhase::Delayed => &mut self.retained.delayed,
+            RequestPhase::Blocked => &mut self.retained.blocked,
         }
     }
 
     fn byte_counter(&mut self, phase: RequestPhase) -> &mut u64 {
         if matches!(phase, RequestPhase::Dead { .. }) { &mut self.dead_bytes } else { &mut self.bytes }
     }
+}
+
+fn deferred_bytes(queued: &QueuedRequest) -> u64 {
+    if matches!(queued.phase, RequestPhase::Delayed | RequestPhase::Blocked) { queued.bytes } else { 0 }
 }

@@ -6,6 +6,7 @@
 
 mod attempt;
 mod dead;
+mod durable;
 mod index;
 mod peers;
 
@@ -17,10 +18,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
+pub(crate) use self::durable::known_key;
+use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
+use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, Tables, decode, pair};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
@@ -107,7 +110,10 @@ impl Queue {
         let txn = &mut Txn { tables, effects };
         match command {
             Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
-            Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end),
+            Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end, None),
+            Command::Submit { enqueue, options } => self.submit(txn, enqueue, *options),
+            Command::Finish { id, attempt, end, response } => self.finish(txn, id, attempt, end, &response),
+            Command::Cancel(id) => self.cancel(txn, id),
             Command::Callback { id, succeeded } => self.callback(txn, id, succeeded),
             Command::Due => self.due(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),
@@ -127,7 +133,7 @@ impl Queue {
             Command::DeleteDead { function, max } => {
                 self.for_first(txn, &function, max, StateTable::Dead, Self::remove)
             }
-            Command::Purge { function, max } => self.for_first(txn, &function, max, StateTable::Ready, Self::remove),
+            Command::Purge { function, max } => self.purge(txn, &function, max),
             Command::Expire { function, max } => self.for_first(txn, &function, max, StateTable::Ready, Self::expire),
             Command::Limits(limits) => {
                 self.meta.limits = limits;
@@ -135,7 +141,11 @@ impl Queue {
             }
             Command::Clock { now_ms, .. } => self.skip_time(txn, now_ms),
             // `ReplicatedState` applies these elsewhere.
-            Command::Job(_) | Command::Document(_) | Command::Version(_) => Ok(Reply::Stale),
+            Command::Job(_)
+            | Command::KeyedJob { .. }
+            | Command::Tick { .. }
+            | Command::Document(_)
+            | Command::Version(_) => Ok(Reply::Stale),
         }
     }
 
@@ -203,14 +213,29 @@ impl Queue {
         if txn.tables.value(StateTable::QueuedRequests, &enqueue.id.0)?.is_some() {
             return Ok(Reply::Done);
         }
-        let body = enqueue.body_file.map_or(0, |file| file.bytes);
-        let bytes = (enqueue.request.len() as u64).saturating_add(body).saturating_add(REQUEST_OVERHEAD_BYTES);
+        let bytes = stored_bytes(&enqueue);
         if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
-            if let Some(number) = self.number_of(&enqueue.function) {
-                self.function_mut(number)?.totals.refused += 1;
-            }
-            return Ok(Reply::Refused(limit));
+            return self.refuse(&enqueue.function, limit);
         }
+        self.insert(txn, enqueue, bytes, None)?;
+        Ok(Reply::Done)
+    }
+
+    fn refuse(&mut self, function: &FunctionId, limit: Limit) -> Result<Reply> {
+        if let Some(number) = self.number_of(function) {
+            self.function_mut(number)?.totals.refused += 1;
+        }
+        Ok(Reply::Refused(limit))
+    }
+
+    /// Stores a new request without checking the limits, and returns the number of its function.
+    fn insert(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        enqueue: Enqueue,
+        bytes: u64,
+        extras: Option<Box<CallExtras>>,
+    ) -> Result<u64> {
         let function = self.number_for(enqueue.function);
         self.function_mut(function)?.totals.enqueued += 1;
         self.meta.requests += 1;
@@ -226,15 +251,23 @@ impl Queue {
             bytes,
             body_file: enqueue.body_file,
             policy: enqueue.policy,
+            extras,
             ..QueuedRequest::default()
         };
-        // With a free slot and no queue, the request starts without becoming ready first.
-        let runs_at_once = self.functions.get(&function).is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
-        match self.peer_for_next().filter(|_| runs_at_once) {
-            Some(peer) => self.start(txn, enqueue.id, &mut queued, peer)?,
-            None => self.enter(txn, enqueue.id, &mut queued, RequestPhase::Ready, None)?,
+        self.admit(txn, enqueue.id, &mut queued).map(|()| function)
+    }
+
+    /// Puts a new request, which is detached, into its first phase.
+    fn admit(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId, queued: &mut QueuedRequest) -> Result<()> {
+        if self.defer(txn, id, queued)? {
+            return Ok(());
         }
-        Ok(Reply::Done)
+        // With a free slot and no queue, the request starts without becoming ready first.
+        let runs_at_once = |queue: &FunctionQueue| queue.ready == 0 && queue.has_free_slot();
+        match self.peer_for_next().filter(|_| self.functions.get(&queued.function).is_some_and(runs_at_once)) {
+            Some(peer) => self.start(txn, id, queued, peer),
+            None => self.enter(txn, id, queued, RequestPhase::Ready, None),
+        }
     }
 
     fn limit_reached(&self, function: &FunctionId, bytes: u64) -> Option<Limit> {
@@ -260,10 +293,15 @@ impl Queue {
             if first_number(StateTable::Timers, &key)? > self.meta.clock_ms {
                 return Ok(Reply::Changed { count, more: false });
             }
+            if value.len() > size_of::<RequestId>() {
+                txn.tables.remove(StateTable::Timers, &key)?;
+                self.run_expiry(txn, decode(StateTable::Timers, &key, value)?)?;
+                continue;
+            }
             let id = index::id_in(StateTable::Timers, &key, &value)?;
             let mut queued = index::queued_request(txn.tables, id, (StateTable::Timers, &key))?;
             match queued.phase {
-                RequestPhase::Waiting => {
+                RequestPhase::Waiting | RequestPhase::Delayed => {
                     self.leave(txn, &mut queued)?;
                     self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
                     self.dispatch(txn, queued.function)?;
@@ -271,11 +309,11 @@ impl Queue {
                 RequestPhase::Running { by, .. } => {
                     let attempt = queued.attempts;
                     txn.effects.push(StateEffect::Revoked { id, attempt, from: by });
-                    self.end_attempt(txn, id, queued, AttemptEnd::TimedOut)?;
+                    self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
                 }
-                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, queued, AttemptEnd::NoCallback)?,
+                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, queued, AttemptEnd::NoCallback, None)?,
                 RequestPhase::Dead { .. } => self.remove(txn, id, queued)?,
-                RequestPhase::Ready => {
+                RequestPhase::Ready | RequestPhase::Blocked => {
                     return Err(TableError::corrupt(StateTable::Timers, &key, "names a request without a timer"));
                 }
             }
@@ -312,19 +350,24 @@ impl Queue {
         let passed = now_ms.saturating_sub(self.meta.clock_ms);
         self.advance(now_ms);
         self.changed_peers.extend(std::mem::take(&mut self.peers).into_keys());
-        let timers = tables.scan(StateTable::Timers, &[]);
+        let is_expiry = |row: &Result<Row>| row.as_ref().is_ok_and(|(_, value)| value.len() > size_of::<RequestId>());
+        let timers = tables.scan(StateTable::Timers, &[]).filter(|row| !is_expiry(row));
         let ids = timers.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Timers, &key, &value)));
         let ids = ids.collect::<Result<Vec<_>>>()?;
         let txn = &mut Txn { tables, effects: &mut Vec::new() };
         for id in ids {
             let Some(mut queued) = queued_request(txn.tables, id)? else { continue };
             let (phase, timer_ms) = match queued.phase {
+                _ if queued.is_cancelled() => {
+                    self.remove(txn, id, queued)?;
+                    continue;
+                }
                 RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
                     queued.tries -= 1;
                     (RequestPhase::Ready, None)
                 }
                 RequestPhase::Dead { .. } => (queued.phase, queued.timer_ms.map(|due| due.saturating_add(passed))),
-                RequestPhase::Ready | RequestPhase::Waiting => continue,
+                RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Delayed | RequestPhase::Blocked => continue,
             };
             self.leave(txn, &mut queued)?;
             self.enter(txn, id, &mut queued, phase, timer_ms)?;
@@ -373,6 +416,12 @@ impl Queue {
     }
 }
 
+/// Returns the bytes that a request counts against the limits.
+fn stored_bytes(enqueue: &Enqueue) -> u64 {
+    let body = enqueue.body_file.map_or(0, |file| file.bytes);
+    (enqueue.request.len() as u64).saturating_add(body).saturating_add(REQUEST_OVERHEAD_BYTES)
+}
+
 /// The time of the earliest timer.
 pub(crate) fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
     let Some((key, _)) = tables.first(StateTable::Timers, &[])? else { return Ok(None) };
@@ -398,6 +447,11 @@ pub(crate) fn request(tables: &impl TableReader, id: RequestId, queued: &QueuedR
 /// The stored state of a request.
 pub(crate) fn queued_request(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
     tables.decoded(StateTable::QueuedRequests, &id.0)
+}
+
+/// The result of a call, until it expires.
+pub(crate) fn result(tables: &impl TableReader, id: RequestId) -> Result<Option<CallResult>> {
+    tables.decoded(StateTable::Results, &id.0)
 }
 
 /// The first request from `from` on, by id, whose body is a file.

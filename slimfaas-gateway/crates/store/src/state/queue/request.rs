@@ -1,9 +1,11 @@
 //! A queued request: its delivery policy, its phase, and the outcomes of its attempts.
 
 use bytes::Bytes;
-use slimfaas_model::codec::{Reader, Result, Writer, fixed, record, tagged};
+use slimfaas_model::codec::{Reader, Result, Writer, fixed, record, tagged, trailing};
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::request::BodyFile;
+
+use crate::state::queue::call::{CallExtras, Start};
 
 /// Number of most recent attempts kept in a request's history. The default policy makes four.
 pub(crate) const ATTEMPTS_KEPT: usize = 32;
@@ -73,6 +75,16 @@ tagged! {
             /// The reason, with the `Location`.
             error: String as error_text,
         } = 9,
+    }
+}
+
+impl AttemptEnd {
+    /// Returns the status of the response, if the attempt got a complete one.
+    pub fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status(status) | Self::RetryAfter { status, .. } | Self::Redirected { status, .. } => Some(*status),
+            _ => None,
+        }
     }
 }
 
@@ -151,6 +163,10 @@ tagged! {
             /// Sequence number that orders the dead letters.
             order: u64,
         } = 4,
+        /// Waits for its start time.
+        Delayed = 5,
+        /// Waits for an earlier request with its ordering key.
+        Blocked = 6,
     }
 }
 
@@ -206,10 +222,39 @@ record! {
         pub timer_ms: Option<u64>,
         /// The most recent attempts, oldest first; at most 32.
         pub history: Vec<AttemptRecord>,
+        /// The options of a durable call.
+        pub extras: Option<Box<CallExtras>> as trailing,
     }
 }
 
 impl QueuedRequest {
+    /// Returns the time from which the request may start, in milliseconds of log time.
+    pub fn due_ms(&self) -> u64 {
+        match self.extras.as_ref().map(|extras| extras.options.start) {
+            Some(Start::At(time)) => time.max(self.enqueued_ms),
+            Some(Start::After(delay)) => self.enqueued_ms.saturating_add(delay),
+            Some(Start::Now) | None => self.enqueued_ms,
+        }
+    }
+
+    /// Returns how many receivers the response of the next attempt has.
+    pub(crate) fn receivers(&self) -> usize {
+        self.extras.as_ref().map_or(0, |extras| extras.options.receivers())
+    }
+
+    /// Returns whether this is the callback with the result of another call.
+    pub fn is_callback(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_callback)
+    }
+
+    pub(crate) fn ordering(&self) -> Option<[u8; 16]> {
+        self.extras.as_ref()?.options.ordering
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_cancelled)
+    }
+
     pub(crate) fn remember(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);

@@ -1,8 +1,11 @@
 //! Attempts: which request runs next on which peer, and what follows the end of an attempt.
 
+use slimfaas_model::codec::Codec;
+use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
+use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Assignment, Reply, StateEffect};
 use crate::state::queue::request::{AttemptEnd, AttemptRecord, PeerRun, QueuedRequest, RequestPhase};
 use crate::state::queue::retry::{self, NextAction};
@@ -48,7 +51,8 @@ impl Queue {
             is_last_try: retry::is_last(&queued.policy, queued.tries),
             function,
             timeout_ms: queued.policy.timeout_ms,
-            enqueued_ms: queued.enqueued_ms,
+            enqueued_ms: queued.due_ms(),
+            receivers: queued.receivers(),
         }));
         Ok(())
     }
@@ -59,6 +63,7 @@ impl Queue {
         id: RequestId,
         attempt: u32,
         end: AttemptEnd,
+        response: Option<&CallResponse>,
     ) -> Result<Reply> {
         let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
         let is_reported_by_peer = !matches!(
@@ -68,31 +73,39 @@ impl Queue {
         if !is_reported_by_peer || queued.attempts != attempt || !matches!(queued.phase, RequestPhase::Running { .. }) {
             return Ok(Reply::Stale);
         }
-        self.end_attempt(txn, id, queued, end)?;
+        self.end_attempt(txn, id, queued, end, response)?;
         Ok(Reply::Done)
     }
 
     /// A callback may overtake the end of its own attempt. It may also arrive after the attempt timed out: then success
-    /// still cancels the next attempt.
+    /// still cancels the next attempt. For a durable call it counts only if the function has answered 202, so that the
+    /// id alone cannot end the calls of other functions.
     pub(super) fn callback(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId, succeeded: bool) -> Result<Reply> {
-        let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
+        let Some(mut queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
+        let was_accepted = queued.history.iter().any(|attempt| attempt.end == AttemptEnd::NoCallback);
+        if let (RequestPhase::Running { .. }, Some(extras)) = (queued.phase, &mut queued.extras) {
+            extras.early_report = Some(succeeded);
+            return txn.tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row()).map(|()| Reply::Done);
+        }
         match queued.phase {
             RequestPhase::Running { by, .. } => {
                 cov_mark::hit!(callback_overtakes_its_attempt);
                 txn.effects.push(StateEffect::Revoked { id, attempt: queued.attempts, from: by });
             }
             RequestPhase::Accepted { .. } => {}
-            RequestPhase::Ready | RequestPhase::Waiting if succeeded => {
+            RequestPhase::Ready | RequestPhase::Waiting if succeeded && (queued.extras.is_none() || was_accepted) => {
                 cov_mark::hit!(late_success_spares_an_attempt);
                 let function = queued.function;
                 self.function_mut(function)?.totals.succeeded += 1;
                 self.ended.push((id, queued.clone()));
-                self.remove(txn, id, queued)?;
-                return Ok(Reply::Done);
+                self.leave(txn, &mut queued)?;
+                self.end(txn, id, &mut queued, CallOutcome::Succeeded, None)?;
+                return self.dispatch(txn, function).map(|()| Reply::Done);
             }
-            RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(Reply::Stale),
+            _ => return Ok(Reply::Stale),
         }
-        self.end_attempt(txn, id, queued, if succeeded { AttemptEnd::CalledBack } else { AttemptEnd::CallbackFailed })?;
+        let end = if succeeded { AttemptEnd::CalledBack } else { AttemptEnd::CallbackFailed };
+        self.end_attempt(txn, id, queued, end, None)?;
         Ok(Reply::Done)
     }
 
@@ -103,16 +116,27 @@ impl Queue {
         id: RequestId,
         mut queued: QueuedRequest,
         end: AttemptEnd,
+        response: Option<&CallResponse>,
     ) -> Result<()> {
         let (node, started_ms) = match queued.phase {
             RequestPhase::Running { by, started_ms } => (by.node, started_ms),
             RequestPhase::Accepted { node, started_ms } => (node, started_ms),
-            RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Dead { .. } => return Ok(()),
+            _ => return Ok(()),
         };
         self.leave(txn, &mut queued)?;
+        let (end, response) = match (queued.extras.as_mut().and_then(|extras| extras.early_report.take()), end) {
+            (Some(true), AttemptEnd::Status(202)) => (AttemptEnd::CalledBack, None),
+            (Some(false), AttemptEnd::Status(202)) => (AttemptEnd::CallbackFailed, None),
+            (_, end) => (end, response),
+        };
         queued.losses += u32::from(end == AttemptEnd::PeerLost);
-        let next = retry::decide(&queued.policy, queued.tries, queued.losses, &end);
-        let totals = &mut self.function_mut(queued.function)?.totals;
+        let queue = self.function_mut(queued.function)?;
+        let next = match retry::decide(&queued.policy, queued.tries, queued.losses, &end) {
+            // Other servers answer 202 without calling back.
+            NextAction::AwaitCallback if queue.id.is_part(StoredPart::Callbacks) => NextAction::Done,
+            next => next,
+        };
+        let totals = &mut queue.totals;
         match next {
             NextAction::Done => totals.succeeded += 1,
             NextAction::Retry(_) | NextAction::Dead => totals.failed_attempts += 1,
@@ -125,7 +149,7 @@ impl Queue {
         }
         match next {
             NextAction::Done => {
-                self.erase(txn, id, &queued)?;
+                self.end(txn, id, &mut queued, CallOutcome::Succeeded, response)?;
                 let function = queued.function;
                 self.ended.push((id, queued));
                 return self.dispatch(txn, function);
@@ -135,12 +159,13 @@ impl Queue {
                 let deadline = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms);
                 self.enter(txn, id, &mut queued, RequestPhase::Accepted { node, started_ms }, Some(deadline))?;
             }
+            _ if queued.is_cancelled() => self.end(txn, id, &mut queued, CallOutcome::Cancelled, None)?,
             NextAction::Retry(delay) => self.enter_later(txn, id, &mut queued, delay)?,
             NextAction::Repeat(delay) => {
                 queued.tries -= 1;
                 self.enter_later(txn, id, &mut queued, delay)?;
             }
-            NextAction::Dead => self.dead_letter(txn, id, &mut queued)?,
+            NextAction::Dead => self.dead_letter(txn, id, &mut queued, response)?,
         }
         self.dispatch(txn, queued.function)
     }

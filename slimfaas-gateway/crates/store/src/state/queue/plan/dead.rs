@@ -4,6 +4,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
+use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::{Reply, StateEffect};
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
@@ -15,7 +16,10 @@ impl Queue {
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
         queued: &mut QueuedRequest,
+        response: Option<&CallResponse>,
     ) -> Result<()> {
+        self.conclude(txn, id, queued, CallOutcome::Failed, response)?;
+        self.release_ordering(txn, queued)?;
         let phase = RequestPhase::Dead { since_ms: self.meta.clock_ms, order: self.take_order() };
         let age = self.meta.limits.dead_age_ms;
         let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
@@ -40,7 +44,7 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave(txn, &mut queued)?;
-        self.dead_letter(txn, id, &mut queued)
+        self.dead_letter(txn, id, &mut queued, None)
     }
 
     /// Returns the function that must drop a dead letter after `function` got one. The dead letters of all functions
@@ -72,7 +76,8 @@ impl Queue {
         }
     }
 
-    /// Makes a dead letter ready again. Resets its retries, and keeps its history.
+    /// Makes a dead letter ready again. Resets its retries, and keeps its history. With an ordering key, it follows the
+    /// requests that have that key now.
     pub(super) fn requeue(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -81,7 +86,12 @@ impl Queue {
     ) -> Result<()> {
         self.leave(txn, &mut queued)?;
         (queued.tries, queued.losses) = (0, 0);
-        self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+        if queued.ordering().is_some() {
+            queued.order = self.take_order();
+        }
+        if !self.defer(txn, id, &mut queued)? {
+            self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+        }
         self.dispatch(txn, queued.function)
     }
 
@@ -94,6 +104,25 @@ impl Queue {
         self.remove(txn, id, queued)?;
         self.dispatch(txn, function)?;
         Ok(Reply::Done)
+    }
+
+    /// Deletes up to `max` requests that wait for a slot, a start time or an ordering key.
+    pub(super) fn purge(&mut self, txn: &mut Txn<'_, impl Tables>, function: &FunctionId, max: u32) -> Result<Reply> {
+        let Some(number) = self.number_of(function) else { return Ok(Reply::Changed { count: 0, more: false }) };
+        let mut count = 0;
+        let more = loop {
+            let next = match index::first_under(txn.tables, StateTable::Ready, number)? {
+                None => index::first_under(txn.tables, StateTable::Deferred, number)?,
+                ready => ready,
+            };
+            match next {
+                Some((id, queued)) if count < max => self.remove(txn, id, queued)?,
+                next => break next.is_some(),
+            }
+            count += 1;
+        };
+        // The last one may have unblocked its successor.
+        self.dispatch(txn, number).map(|()| Reply::Changed { count, more })
     }
 
     /// Calls `act`, which removes a request from the index, for the first `max` requests of a function in `table`.

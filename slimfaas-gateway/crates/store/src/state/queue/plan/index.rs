@@ -4,12 +4,13 @@ use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn};
+use crate::state::queue::call::{CallOutcome, CallResponse};
 use crate::state::queue::command::StateEffect;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
-    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter` another phase or `erase`
+    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter` another phase or `end`
     /// it.
     pub(super) fn leave(&mut self, txn: &mut Txn<'_, impl Tables>, queued: &mut QueuedRequest) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
@@ -20,6 +21,9 @@ impl Queue {
                 self.count_running(by, -1);
             }
             RequestPhase::Dead { order, .. } => txn.tables.remove(StateTable::Dead, &pair(queued.function, order))?,
+            RequestPhase::Delayed | RequestPhase::Blocked => {
+                txn.tables.remove(StateTable::Deferred, &pair(queued.function, queued.order))?
+            }
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(time) = queued.timer_ms.take() {
@@ -50,6 +54,9 @@ impl Queue {
             RequestPhase::Dead { order, .. } => {
                 txn.tables.put(StateTable::Dead, &pair(queued.function, order), &id.0)?
             }
+            RequestPhase::Delayed | RequestPhase::Blocked => {
+                txn.tables.put(StateTable::Deferred, &pair(queued.function, queued.order), &id.0)?
+            }
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(time) = timer_ms {
@@ -66,25 +73,32 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave(txn, &mut queued)?;
-        self.erase(txn, id, &queued)
+        self.end(txn, id, &mut queued, CallOutcome::Cancelled, None)
     }
 
-    /// Deletes a detached request.
-    pub(super) fn erase(
+    /// Deletes a detached request, and records the outcome of its call unless it has one.
+    pub(super) fn end(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         id: RequestId,
-        queued: &QueuedRequest,
+        queued: &mut QueuedRequest,
+        outcome: CallOutcome,
+        response: Option<&CallResponse>,
     ) -> Result<()> {
         txn.tables.remove(StateTable::QueuedRequests, &id.0)?;
-        txn.tables.forget_request(&id.0, queued.position.entry)?;
+        if queued.is_callback() {
+            txn.tables.remove(StateTable::Requests, &id.0)?;
+        } else {
+            txn.tables.forget_request(&id.0, queued.position.entry)?;
+        }
         self.meta.requests -= 1;
         self.meta.bytes -= queued.bytes;
         if let Some(file) = queued.body_file {
             txn.tables.remove(StateTable::Bodies, &id.0)?;
             txn.effects.push(StateEffect::BodyReleased { id, file });
         }
-        Ok(())
+        self.conclude(txn, id, queued, outcome, response)?;
+        self.release_ordering(txn, queued)
     }
 }
 

@@ -83,7 +83,7 @@ impl Queue {
         }
         self.changed_peers.insert(node);
         while let Some((id, queued)) = index::first_under(txn.tables, StateTable::Held, node)? {
-            self.end_attempt(txn, id, queued, AttemptEnd::PeerLost)?;
+            self.end_attempt(txn, id, queued, AttemptEnd::PeerLost, None)?;
         }
         Ok(())
     }

@@ -1,3 +1,4 @@
+mod durable;
 mod model;
 
 use proptest::prelude::*;
@@ -339,6 +340,7 @@ fn check_rows(machine: &Machine) {
             RequestPhase::Accepted { .. } => (2, 5),
             RequestPhase::Waiting => (3, 5),
             RequestPhase::Dead { .. } => (4, 6),
+            RequestPhase::Delayed | RequestPhase::Blocked => unreachable!("the model has no durable calls"),
         };
         counts[at] += 1;
         counts[bytes_at] += queued.bytes;
@@ -350,7 +352,7 @@ fn check_rows(machine: &Machine) {
             RequestPhase::Dead { order, .. } => {
                 expected.put(StateTable::Dead, &pair(queued.function, order), key).unwrap()
             }
-            RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
+            _ => {}
         }
         if let Some(file) = queued.body_file {
             expected.put(StateTable::Bodies, key, &file.to_row()).unwrap();

@@ -243,6 +243,11 @@ impl Model {
             Command::Expire { function, max } => return self.each(function, *max, false, Self::dead_letter),
             Command::Limits(limits) => self.limits = *limits,
             Command::Job(_) | Command::Document(_) | Command::Version(_) => return Reply::Stale,
+            Command::Submit { .. }
+            | Command::Finish { .. }
+            | Command::Cancel(_)
+            | Command::KeyedJob { .. }
+            | Command::Tick { .. } => unreachable!("the model has no durable calls"),
             Command::Clock { now_ms, .. } => {
                 let passed = now_ms - self.now_ms;
                 if passed == 0 {
@@ -349,6 +354,7 @@ impl Model {
                 function: function.clone(),
                 timeout_ms: item.policy.timeout_ms,
                 enqueued_ms: item.enqueued_ms,
+                receivers: 0,
             }));
         }
     }

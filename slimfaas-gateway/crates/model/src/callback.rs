@@ -1,0 +1,153 @@
+//! The targets of result callbacks: the URLs that a function allows, and the addresses that the operator allows. Pure.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::LazyLock;
+
+use http::Uri;
+use serde::Serialize;
+
+use crate::address::{Address, BaseUrl};
+use crate::network::IpNetwork;
+use crate::path::{PathPrefix, RequestPath};
+
+/// Maximum length of a callback's URL in bytes.
+pub const URL_BYTES_MAX: usize = 2048;
+
+/// An `http` or `https` URL, or a path on the gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallbackUrl {
+    /// Scheme, host and port; `None` for a path on the gateway.
+    pub origin: Option<BaseUrl>,
+    /// The URL as it was written.
+    pub uri: Uri,
+}
+
+impl CallbackUrl {
+    /// Parses a URL without user information and fragment.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_plain = text.len() <= URL_BYTES_MAX && text.is_ascii() && !text.contains(['#', '\\']);
+        let uri: Uri = text.parse().ok().filter(|_| is_plain)?;
+        let Some(authority) = uri.authority() else {
+            return text.starts_with('/').then_some(Self { origin: None, uri });
+        };
+        let is_https = match uri.scheme_str()? {
+            "https" => true,
+            "http" => false,
+            _ => return None,
+        };
+        let host = authority.host();
+        // This also rejects user information.
+        let port = match authority.as_str().strip_prefix(host).filter(|_| !host.is_empty())? {
+            "" if is_https => 443,
+            "" => 80,
+            port => port.strip_prefix(':')?.parse().ok()?,
+        };
+        let address = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
+            Err(_name) => Address::Host(host.to_ascii_lowercase().into(), port),
+        };
+        Some(Self { origin: Some(BaseUrl { is_https, ..BaseUrl::http(address) }), uri })
+    }
+
+    /// Returns whether this URL has the origin of `prefix`, and every server resolves its path below that of `prefix`.
+    pub fn is_below(&self, prefix: &Self) -> bool {
+        self.origin == prefix.origin && RequestPath::new(self.uri.path()).is_below(&PathPrefix::new(prefix.uri.path()))
+    }
+}
+
+impl fmt::Display for CallbackUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.uri.fmt(f)
+    }
+}
+
+/// The addresses to which the operator allows callbacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct CallbackNetworks {
+    /// Globally reachable addresses are allowed.
+    pub has_public: bool,
+    /// Further allowed networks.
+    pub networks: Vec<IpNetwork>,
+}
+
+/// Networks that cannot be allowed: unspecified, link-local and multicast addresses, and the metadata services of
+/// clouds that use other ones.
+static FORBIDDEN: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
+    networks("0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 168.63.129.16 fd00:ec2::/32")
+});
+
+/// Special-purpose networks (RFC 6890), and all of IPv6 outside `2000::/3`. Some of them embed an IPv4 address.
+static NOT_GLOBAL: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
+    networks(
+        "10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16 198.18.0.0/15 \
+         198.51.100.0/24 203.0.113.0/24 ::/3 4000::/2 8000::/1 2001::/23 2001:db8::/32 2002::/16",
+    )
+});
+
+fn networks(list: &str) -> Vec<IpNetwork> {
+    list.split(' ').map(|network| network.parse().expect("the constants are networks")).collect()
+}
+
+impl CallbackNetworks {
+    /// Returns the default: public addresses, and in local mode those of this machine too.
+    pub fn default_for(is_local: bool) -> Self {
+        Self { has_public: true, networks: if is_local { networks("127.0.0.0/8 ::1") } else { Vec::new() } }
+    }
+
+    /// Returns whether a callback may connect to `address`.
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let is_in = |networks: &[IpNetwork]| networks.iter().any(|network| network.contains(address));
+        !is_in(&FORBIDDEN) && (is_in(&self.networks) || self.has_public && !is_in(&NOT_GLOBAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_covers_whole_segments_of_one_origin() {
+        let prefix = CallbackUrl::parse("https://hooks.example.com/done").unwrap();
+        for (url, expected) in [
+            ("https://hooks.example.com/done", true),
+            ("https://HOOKS.example.com:443/done/7?a=b", true),
+            ("https://hooks.example.com/done-not", false),
+            ("https://hooks.example.com/done/../admin", false),
+            ("https://hooks.example.com/done/%2e%2e/admin", false),
+            ("https://hooks.example.com.evil.test/done", false),
+            ("https://hooks.example.com@evil.test/done", false),
+            ("https://hooks.example.com:1@hooks.example.com/done", false),
+            ("https://hooks.example.com:99999/done", false),
+            ("https://hooks.example.com:8443/done", false),
+            ("http://hooks.example.com:443/done", false),
+            ("hooks.example.com", false),
+            ("/done", false),
+        ] {
+            assert_eq!(CallbackUrl::parse(url).is_some_and(|url| url.is_below(&prefix)), expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn private_addresses_must_be_listed_and_link_local_ones_cannot_be() {
+        let public = CallbackNetworks::default_for(false);
+        let all = CallbackNetworks { has_public: false, networks: networks("0.0.0.0/0 ::/0") };
+        for (address, expected) in [
+            ("93.184.216.34", (true, true)),
+            ("2606:4700::1", (true, true)),
+            ("10.1.2.3", (false, true)),
+            ("::ffff:127.0.0.1", (false, true)),
+            ("::1", (false, true)),
+            ("fd12::1", (false, true)),
+            ("64:ff9b::a9fe:a9fe", (false, true)),
+            ("169.254.169.254", (false, false)),
+            ("::ffff:169.254.169.254", (false, false)),
+            ("fe80::1", (false, false)),
+            ("0.0.0.0", (false, false)),
+            ("fd00:ec2::254", (false, false)),
+        ] {
+            let ip = address.parse().unwrap();
+            assert_eq!((public.allows(ip), all.allows(ip)), expected, "{address}");
+        }
+    }
+}

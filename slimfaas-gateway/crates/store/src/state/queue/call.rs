@@ -1,0 +1,301 @@
+//! Durable calls: the options of a queued request, and the rows that outlive it. All of this is cluster version 2.
+
+use bytes::Bytes;
+use slimfaas_model::call::CallSecret;
+use slimfaas_model::codec::{record, tagged};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RequestId;
+use slimfaas_model::request::BodyFile;
+
+use crate::state::queue::request::{AttemptEnd, Policy};
+
+/// Approximate size of an idempotency key's rows.
+pub const KEY_BYTES: u64 = 128;
+
+/// Maximum size of a response body in a row. Larger bodies are files.
+pub const INLINE_RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+record! {
+    /// Everything that a caller or the function's annotations can ask for beyond delivery.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct CallOptions {
+        /// Deduplicates the call.
+        pub key: Option<IdempotencyKey>,
+        /// Earliest start of the first attempt.
+        pub start: Start,
+        /// Digest of the function and the ordering key. Calls that share it run one at a time, in log order.
+        pub ordering: Option<[u8; 16]>,
+        /// Keeps the outcome for the caller.
+        pub result: Option<ResultRetention>,
+        /// Sends the outcome to a target.
+        pub callback: Option<CallbackTarget>,
+    }
+}
+
+impl CallOptions {
+    /// Returns how many receivers the response has: the result and the callback. Each needs its own body file.
+    pub fn receivers(&self) -> usize {
+        usize::from(self.result.is_some()) + usize::from(self.callback.is_some())
+    }
+
+    /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it must wait.
+    pub fn retention(&self, is_deferred: bool) -> Option<Retention> {
+        let kinds = [(is_deferred, Retention::Bulk), (self.key.is_some(), Retention::Key)];
+        kinds.into_iter().find_map(|(has, kind)| has.then_some(kind)).or(self.result.map(|_| Retention::Status))
+    }
+}
+
+/// A kind of [`Retained`] data. Its value is the number of eighths of the function's share up to which it is admitted,
+/// so that no kind can exclude the later ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// Delayed and blocked requests, and response bodies.
+    Bulk = 6,
+    /// Idempotency keys.
+    Key = 7,
+    /// Results without their body, which every call of some functions needs.
+    Status = 8,
+}
+
+record! {
+    /// An `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct IdempotencyKey {
+        /// Digest of the key and its scope: the function or job, and the caller's credentials.
+        pub digest: [u8; 16],
+        /// Digest of the request's method, target and body.
+        pub fingerprint: [u8; 16],
+        /// Retention after the end of the call, in milliseconds.
+        pub retention_ms: u64,
+    }
+}
+
+tagged! {
+    /// The earliest start of a call.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum Start {
+        /// As soon as the function has a slot.
+        #[default]
+        Now = 0,
+        /// This many milliseconds after the call is stored.
+        After(u64) = 1,
+        /// At this time, in milliseconds of log time.
+        At(u64) = 2,
+    }
+}
+
+record! {
+    /// The access to a call's status, and how long it lasts.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct ResultRetention {
+        /// Secret of the status URL.
+        pub secret: CallSecret,
+        /// Retention after the end of the call, in milliseconds.
+        pub ttl_ms: u64,
+    }
+}
+
+record! {
+    /// The request that is queued when a call ends, without the call's response.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CallbackTarget {
+        /// Id of that request, unless its body is a file, whose id it takes.
+        pub id: RequestId,
+        /// The function that receives it, or the queue of callbacks to other servers.
+        pub queue: FunctionId,
+        /// Path and query for a function, and the whole URL otherwise.
+        pub target: String,
+        /// Timeout and retries of its delivery.
+        pub policy: Policy,
+        /// The original caller is internal to the receiving function.
+        pub is_internal: bool,
+        /// Trace context of the original call.
+        pub traceparent: Option<Bytes>,
+    }
+}
+
+record! {
+    /// The part of a queued request that only durable calls have.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct CallExtras {
+        /// The options. The key, the result and the callback are removed when the call ends, so a replayed dead letter
+        /// changes none of them.
+        pub options: CallOptions,
+        /// The call was cancelled during an attempt, which keeps its slot and its ordering key until it ends.
+        pub is_cancelled: bool,
+        /// The success or failure that was reported for the attempt in flight. It counts once the function answers 202.
+        pub early_report: Option<bool>,
+        /// The state machine created this request, so it is in no log entry.
+        pub is_callback: bool,
+    }
+}
+
+record! {
+    /// The part of a function's response that is kept.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CallResponse {
+        /// HTTP status code.
+        pub status: u16,
+        /// The headers without which the body cannot be interpreted.
+        pub headers: Vec<(String, Bytes)>,
+        /// The body, or the reason for its absence.
+        pub body: ResponseContent,
+    }
+}
+
+tagged! {
+    /// The body of a kept response.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum ResponseContent {
+        /// The bytes, at most [`INLINE_RESPONSE_BYTES_MAX`].
+        Inline(Bytes) = 0,
+        /// Identical files, one for each receiver.
+        Files {
+            /// Names of the files.
+            ids: Vec<RequestId>,
+            /// Their length and digest.
+            file: BodyFile,
+        } = 1,
+        /// The body was not kept.
+        Dropped(DropReason) = 2,
+    }
+}
+
+impl ResponseContent {
+    /// Returns the size in bytes; zero if the body was dropped.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Inline(bytes) => bytes.len() as u64,
+            Self::Files { file, .. } => file.bytes,
+            Self::Dropped(_) => 0,
+        }
+    }
+
+    /// Returns the body files.
+    pub(crate) fn files(&self) -> Vec<(RequestId, BodyFile)> {
+        match self {
+            Self::Files { ids, file } => ids.iter().map(|id| (*id, *file)).collect(),
+            Self::Inline(_) | Self::Dropped(_) => Vec::new(),
+        }
+    }
+}
+
+tagged! {
+    /// The reason why the body of a response was not kept.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum DropReason {
+        /// It exceeds the size limit of results.
+        TooLarge = 0,
+        /// The function's share of the store is used up.
+        Quota = 1,
+        /// Its file could not be written on a majority.
+        NotStored = 2,
+    }
+}
+
+impl DropReason {
+    /// Returns the name that callers see.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::TooLarge => "TooLarge",
+            Self::Quota => "Quota",
+            Self::NotStored => "NotStored",
+        }
+    }
+}
+
+tagged! {
+    /// The end of a call, which is decided once.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum CallOutcome {
+        /// The function has processed it.
+        Succeeded = 0,
+        /// It became a dead letter.
+        Failed = 1,
+        /// Its caller or an operator has removed it.
+        Cancelled = 2,
+    }
+}
+
+impl CallOutcome {
+    /// Returns the name that callers see.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Succeeded => "Succeeded",
+            Self::Failed => "Failed",
+            Self::Cancelled => "Cancelled",
+        }
+    }
+}
+
+record! {
+    /// The row of a call that has ended. It never changes. Times are milliseconds of log time.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct CallResult {
+        /// The number that the state machine gave its function.
+        pub function: u64,
+        /// Secret of the status URL.
+        pub secret: CallSecret,
+        /// The end of the call.
+        pub outcome: CallOutcome,
+        /// Time at which the call was stored.
+        pub enqueued_ms: u64,
+        /// Time at which it ended.
+        pub ended_ms: u64,
+        /// Time at which this row is deleted.
+        pub expires_ms: u64,
+        /// Attempts that counted against the retry policy.
+        pub tries: u32,
+        /// Outcome of the last attempt.
+        pub last_attempt: Option<AttemptEnd>,
+        /// The response that ended the call.
+        pub response: Option<CallResponse>,
+    }
+}
+
+record! {
+    /// The row of an idempotency key.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct KeyRecord {
+        /// Number of the queue whose quota it uses.
+        pub function: u64,
+        pub fingerprint: [u8; 16],
+        /// Id of the call, run or schedule.
+        pub id: [u8; 16],
+        pub secret: Option<CallSecret>,
+    }
+}
+
+tagged! {
+    /// A timer that belongs to no queued request. It is longer than the id that the other timers hold.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Expiry {
+        /// Deletes a result.
+        CallResult(RequestId) = 0,
+        /// Deletes the key with this digest.
+        Key([u8; 16]) = 1,
+        /// Starts the retention of a job's key, unless its run still exists.
+        JobKey(IdempotencyKey) = 2,
+    }
+}
+
+record! {
+    /// The long-lived data of a function. Together it may use half of the function's quota.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Retained {
+        /// Requests that wait for their start time.
+        pub delayed: u64,
+        /// Requests that wait for an earlier one with their ordering key.
+        pub blocked: u64,
+        /// Idempotency keys.
+        pub keys: u64,
+        /// Results of calls.
+        pub results: u64,
+        /// Bytes of all of these.
+        pub bytes: u64,
+        /// Cumulative number of requests that were answered from an idempotency key.
+        pub duplicates: u64,
+        /// Cumulative number of response bodies that were not kept.
+        pub dropped_bodies: u64,
+    }
+}

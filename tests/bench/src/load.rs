@@ -3,6 +3,7 @@
 //! first wrong one ends the run.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
@@ -23,6 +24,9 @@ const BUFFER_BYTES: usize = 80 * 1024;
 /// The header with which each request gets a connection of its own.
 pub(crate) const CONNECTION_CLOSE: &str = "connection: close\r\n";
 
+/// In a request's headers, this is replaced by as many random hexadecimal digits each time it is sent.
+pub(crate) const UNIQUE: &str = "################################";
+
 /// The request to send and the response to expect.
 #[derive(Clone)]
 pub(crate) enum Protocol {
@@ -32,7 +36,7 @@ pub(crate) enum Protocol {
     /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download` bytes.
     Http2 { path: String, download: usize },
     /// Publishes to a subject of JetStream, which acknowledges on the reply subject.
-    Nats { subject: &'static str, upload: usize },
+    Nats { subject: &'static str, upload: usize, is_keyed: bool },
     /// `XADD` to a stream; with `replicated`, also `WAIT` for one replica.
     Redis { key: &'static str, upload: usize, replicated: bool },
 }
@@ -116,6 +120,8 @@ struct LoadConnection {
     closes: bool,
     protocol: Protocol,
     request: Vec<u8>,
+    /// Position of [`UNIQUE`] in the request.
+    unique: Option<usize>,
     /// Start of each request without an answer.
     started: VecDeque<Instant>,
     /// Number of requests that are not completely sent.
@@ -138,12 +144,14 @@ impl LoadConnection {
             Protocol::Http2 { .. } => stream.write_all(&http2::preface())?,
             Protocol::Http { .. } | Protocol::Redis { .. } => {}
         }
+        let request = protocol.request(address, number);
         Ok(Self {
+            unique: request.windows(UNIQUE.len()).position(|bytes| bytes == UNIQUE.as_bytes()),
             stream,
             address,
             closes: matches!(protocol, Protocol::Http { headers, .. } if headers.contains(CONNECTION_CLOSE)),
             protocol: protocol.clone(),
-            request: protocol.request(address, number),
+            request,
             started: VecDeque::new(),
             unsent: 0,
             sent: 0,
@@ -217,6 +225,10 @@ impl LoadConnection {
                 if matches!(self.protocol, Protocol::Http2 { .. }) {
                     http2::next_stream(&mut self.request);
                 }
+                if let Some(at) = self.unique {
+                    let random = || RandomState::new().hash_one(0);
+                    write!(&mut self.request[at..], "{:016x}{:016x}", random(), random())?;
+                }
             }
             match self.stream.write(&self.request[self.sent..]) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
@@ -257,7 +269,12 @@ impl Protocol {
                 [head.as_bytes(), &vec![b'u'; *upload]].concat()
             }
             Self::Http2 { path, .. } => http2::request(&address.to_string(), path),
-            Self::Nats { subject, upload } => nats_publish(subject, &nats_inbox(connection), &vec![b'u'; *upload]),
+            Self::Nats { subject, upload, is_keyed: true } => {
+                let (headers, inbox) = (format!("NATS/1.0\r\nNats-Msg-Id: {UNIQUE}\r\n\r\n"), nats_inbox(connection));
+                let head = format!("HPUB {subject} {inbox} {} {}\r\n{headers}", headers.len(), headers.len() + upload);
+                [head.as_bytes(), &vec![b'u'; *upload], b"\r\n"].concat()
+            }
+            Self::Nats { subject, upload, .. } => nats_publish(subject, &nats_inbox(connection), &vec![b'u'; *upload]),
             Self::Redis { key, upload, replicated } => {
                 let mut add = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &vec![b'u'; *upload]]);
                 if *replicated {
@@ -338,7 +355,8 @@ fn nats_inbox(connection: usize) -> String {
 
 /// Subscribes a new connection to `inbox`.
 pub(crate) fn nats_subscribe(stream: &mut TcpStream, inbox: &str) -> Result<()> {
-    stream.write_all(format!("CONNECT {{\"verbose\":false}}\r\nSUB {inbox} 1\r\nPING\r\n").as_bytes())?;
+    stream
+        .write_all(format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB {inbox} 1\r\nPING\r\n").as_bytes())?;
     let mut answer = Vec::new();
     while !answer.ends_with(b"PONG\r\n") {
         let mut byte = [0];
@@ -393,7 +411,7 @@ mod tests {
         check(&http, "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello", Ok(LoadMessage::Answer));
         check(&http, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nhell", Err(()));
         check(&http, "HTTP/1.1 503 No\r\ncontent-length: 5\r\n\r\nhello", Err(()));
-        let nats = Protocol::Nats { subject: "", upload: 0 };
+        let nats = Protocol::Nats { subject: "", upload: 0, is_keyed: false };
         check(&nats, "MSG i 1 23\r\n{\"stream\":\"q\",\"seq\":17}\r\n", Ok(LoadMessage::Answer));
         check(&nats, "MSG i 1 11\r\n{\"error\":0}\r\n", Err(()));
         check(&nats, "PING\r\n", Ok(LoadMessage::Ping));

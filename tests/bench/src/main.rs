@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
 
 mod coldstart;
+mod delays;
 mod depth;
 mod events;
 mod function;
@@ -51,6 +52,8 @@ enum Benchmark {
     Queue(queue::QueueOptions),
     /// Storing a million calls for a paused function, then delivering them
     Depth(depth::DepthOptions),
+    /// Memory of a million delayed calls with keys, and the lateness of calls that fall due among them
+    Delays(delays::DelayOptions),
     /// Latency of event fan-out, with and without a subscriber that hangs
     Events(events::FanOutOptions),
     /// Serve the function that other benchmarks call
@@ -74,6 +77,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Coldstart(options) => coldstart::run(&options),
         Benchmark::Queue(options) => queue::run(&options),
         Benchmark::Depth(options) => depth::run(&options),
+        Benchmark::Delays(options) => delays::run(&options),
         Benchmark::Events(options) => events::run(&options),
         Benchmark::Identity | Benchmark::Function { .. } => identity(),
     }

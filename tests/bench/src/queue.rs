@@ -17,7 +17,7 @@ use xtask::{interrupts, packages, tools};
 
 use crate::function;
 use crate::gateways::{BenchGateways, function as function_at};
-use crate::load::{BenchLoad, Protocol, nats_publish, nats_subscribe, redis_command};
+use crate::load::{BenchLoad, Protocol, UNIQUE, nats_publish, nats_subscribe, redis_command};
 use crate::measure::{BenchTarget, compare, disk_syncs, print_table, quantile, write_json};
 use crate::process::{BenchProcess, TIMEOUT, free_port, loopback};
 
@@ -45,7 +45,12 @@ pub(crate) struct QueueOptions {
     #[arg(long, conflicts_with = "rounds")]
     quick: bool,
     /// Targets to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "gateway,nats,nats-shared,redis")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "gateway,gateway-keyed,nats,nats-shared,nats-keyed,redis"
+    )]
     only: Vec<QueueTarget>,
     /// Calls whose time to the function is measured; 0 skips this
     #[arg(long, default_value_t = 200)]
@@ -58,10 +63,14 @@ pub(crate) struct QueueOptions {
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum QueueTarget {
     Gateway,
+    /// The gateway, with a random `Idempotency-Key` on each call
+    GatewayKeyed,
     /// JetStream with `sync_interval: always`
     Nats,
     /// JetStream with one shared connection per node, as NATS clients use it
     NatsShared,
+    /// JetStream with a random `Nats-Msg-Id` on each message
+    NatsKeyed,
     /// Streams with `appendfsync always`
     Redis,
 }
@@ -69,9 +78,10 @@ enum QueueTarget {
 pub(crate) fn run(options: &QueueOptions) -> Result<()> {
     let wants = |stores: &[QueueTarget]| stores.iter().any(|store| options.only.contains(store));
     let skip = |reason: &str| line(&paint(Colour::Yellow, &format!("skipped: {reason}")));
-    let gateway = wants(&[QueueTarget::Gateway]).then(|| gateway_binary(Build::Dist)).transpose()?;
+    let gateway =
+        wants(&[QueueTarget::Gateway, QueueTarget::GatewayKeyed]).then(|| gateway_binary(Build::Dist)).transpose()?;
     let module = repository().join("tests/bench/nats-server");
-    let nats = wants(&[QueueTarget::Nats, QueueTarget::NatsShared])
+    let nats = wants(&[QueueTarget::Nats, QueueTarget::NatsShared, QueueTarget::NatsKeyed])
         .then(|| tools::install_go("nats-server", &module, "github.com/nats-io/nats-server/v2"));
     let nats = nats.and_then(|installed| installed.inspect_err(|error| skip(&format!("NATS: {error:#}"))).ok());
     let redis = packages::find("redis-server").filter(|_| wants(&[QueueTarget::Redis]));
@@ -87,23 +97,23 @@ pub(crate) fn run(options: &QueueOptions) -> Result<()> {
         let silent = TcpListener::bind(loopback(0))?;
         let mut targets = Vec::new();
         for store in &options.only {
-            let binary = if *store == QueueTarget::Gateway {
-                &gateway
-            } else if *store == QueueTarget::Redis {
-                &redis
-            } else {
-                &nats
+            let binary = match store {
+                QueueTarget::Gateway | QueueTarget::GatewayKeyed => &gateway,
+                QueueTarget::Nats | QueueTarget::NatsShared | QueueTarget::NatsKeyed => &nats,
+                QueueTarget::Redis => &redis,
             };
             let Some(binary) = binary else { continue };
             let dir = tempfile::tempdir_in(&scratch)?.keep();
             targets.push(match store {
-                QueueTarget::Gateway => {
+                QueueTarget::Gateway | QueueTarget::GatewayKeyed => {
+                    let name = if *store == QueueTarget::Gateway { "gateway" } else { "gateway, keyed" };
                     let function = function_at("silent", silent.local_addr()?.port(), 1);
                     let BenchGateways { processes, ports } = BenchGateways::start(binary, &dir, *nodes, &function)?;
-                    BenchTarget { name: "gateway", processes, addresses: ports.into_iter().map(loopback).collect() }
+                    BenchTarget { name, processes, addresses: ports.into_iter().map(loopback).collect() }
                 }
                 QueueTarget::Nats => start_nats("nats", binary, &dir, *nodes)?,
                 QueueTarget::NatsShared => start_nats("nats, shared", binary, &dir, *nodes)?,
+                QueueTarget::NatsKeyed => start_nats("nats, keyed", binary, &dir, *nodes)?,
                 QueueTarget::Redis => start_redis(binary, &dir, *nodes)?,
             });
         }
@@ -136,10 +146,12 @@ fn row(name: &str, millis: &[f64]) -> Vec<String> {
 
 fn load(target: &BenchTarget, callers: usize, nodes: usize, period: Duration) -> Result<Option<BenchLoad>> {
     let (mut connections, mut window) = (callers, 1);
+    let is_keyed = target.name.ends_with("keyed");
     let protocol = match target.name {
-        "gateway" => {
+        "gateway" | "gateway, keyed" => {
+            let headers = if is_keyed { format!("idempotency-key: {UNIQUE}\r\n") } else { String::new() };
             let path = "/async-function/silent/0".to_owned();
-            Protocol::Http { path, headers: String::new(), upload: BODY_BYTES, status: 202, download: 0 }
+            Protocol::Http { path, headers, upload: BODY_BYTES, status: 202, download: 0 }
         }
         "redis" => {
             // It keeps everything in memory.
@@ -154,7 +166,7 @@ fn load(target: &BenchTarget, callers: usize, nodes: usize, period: Duration) ->
                     return Ok(None);
                 }
             }
-            Protocol::Nats { subject: QUEUE, upload: BODY_BYTES }
+            Protocol::Nats { subject: QUEUE, upload: BODY_BYTES, is_keyed }
         }
     };
     let addresses = target.addresses.clone();

@@ -1,3 +1,5 @@
+//! Tests of idempotency keys, start times, ordering keys, results and callbacks.
+
 use slimfaas_model::call::CallSecret;
 use slimfaas_model::function::StoredPart;
 use slimfaas_model::request::{QueuedBody, RequestPayload};

@@ -41,6 +41,10 @@ fn reports_depths_and_queued_requests() -> Result<()> {
         ("Running", json!(0)),
         ("Accepted", json!(0)),
         ("Waiting", json!(0)),
+        ("Delayed", json!(0)),
+        ("Blocked", json!(0)),
+        ("IdempotencyKeys", json!(0)),
+        ("Results", json!(0)),
         ("Dead", json!(1)),
         ("Bytes", json!(0)),
         ("Slots", json!(10)),
@@ -51,7 +55,7 @@ fn reports_depths_and_queued_requests() -> Result<()> {
     }
     assert!(depths["DeadBytes"].take().as_u64() > Some(0));
     let known = depths.as_object().map_or(0, serde_json::Map::len);
-    assert_eq!(known, 12, "a further field belongs into this test: {depths}");
+    assert_eq!(known, 16, "a further field belongs into this test: {depths}");
     let queued = value(&fixture, "GET", &format!("/async-functions/open/elements/{id}"))?;
     assert_eq!((&queued["Id"], &queued["State"], &queued["Tries"]), (&json!(id), &json!("Dead"), &json!(1)));
     let attempt = &queued["Attempts"][0];

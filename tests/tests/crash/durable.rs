@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,7 +28,8 @@ const CALLS: &str = "SLIMFAAS_KEYED_CALLS";
 const CALLS_DEFAULT: u64 = 2000;
 /// Faults that are injected however few calls there are.
 const FAULTS_MIN: usize = 4;
-const CLIENTS: u64 = 16;
+/// Most clients wait for a timeout during a fault, so a long run has more of them.
+const CLIENTS: RangeInclusive<u64> = 16..=256;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The observations of all threads.
@@ -225,13 +227,16 @@ fn scenario() -> Result<()> {
             let (connections, random) = (Default::default(), Random::new(random.seed + number + 1));
             scope.spawn(move || KeyedClient { number, observed, nodes, connections, random }.run(calls))
         };
-        let clients: Vec<_> = (0..CLIENTS).map(start).collect();
+        let clients: Vec<_> = (0..(calls / 400).clamp(*CLIENTS.start(), *CLIENTS.end())).map(start).collect();
         let is_sending =
             || observed.next_key.load(Ordering::Relaxed) < calls && !clients.iter().any(|it| it.is_finished());
         let mut injected = Ok(());
         while injected.is_ok() && (faults < FAULTS_MIN || is_sending()) {
             injected = inject(&mut cluster, &namespaces, &mut random, faults);
             faults += 1;
+            if faults % 10 == 0 {
+                line(format_args!("crash/durable: {} of {calls} keys", observed.next_key.load(Ordering::Relaxed)));
+            }
         }
         observed.has_enough_faults.store(true, Ordering::Relaxed);
         injected?;

@@ -123,6 +123,8 @@ impl RuleFlags {
     pub const MONITOR: Self = Self(1 << 3);
     /// A caller that is rejected, even if it is allowed or a monitor.
     pub const EXCLUDED: Self = Self(1 << 4);
+    /// A caller whose connections do not keep the function awake.
+    pub const PASSIVE: Self = Self(1 << 5);
 }
 
 /// The result of checking the caller of an accepted connection.
@@ -406,6 +408,83 @@ record! {
     }
 }
 
+word! {
+    /// The meaning of an inbound connection for scaling and freezing.
+    pub struct ConnectionKind;
+}
+
+impl ConnectionKind {
+    /// A caller bypasses the gateways. The connection keeps the function awake.
+    pub const DIRECT: Self = Self(0);
+    /// A connection of a gateway, the node, a replica or a passive caller. It only prevents freezing.
+    pub const PASSIVE: Self = Self(1);
+    /// A connection for scrapes. It prevents nothing, since collectors never close it.
+    pub const SCRAPE: Self = Self(2);
+}
+
+record! {
+    /// Value of the map of counted pods: the open inbound connections of each [`ConnectionKind`].
+    #[derive(Debug)]
+    pub struct Connections: 32 bytes {
+        /// Open connections of the kind `DIRECT`.
+        0 => direct: u64,
+        /// Open connections of the kind `PASSIVE`.
+        8 => passive: u64,
+        /// Open connections of the kind `SCRAPE`.
+        16 => scrapes: u64,
+        /// Time at which a direct connection last began or ended, in nanoseconds of `CLOCK_MONOTONIC`; zero if none has.
+        24 => used_at: u64,
+    }
+}
+
+record! {
+    /// The origin of a connection to a counted pod.
+    #[derive(Debug, PartialOrd, Ord)]
+    pub struct ConnectionOrigin: 16 bytes {
+        /// Inode number of the pod's cgroup v2 directory.
+        0 => pod: u64,
+        /// Workload of the caller; `NONE` without a valid tag.
+        8 => caller: Identity,
+        /// Classification of the connection.
+        12 => kind: ConnectionKind,
+    }
+}
+
+record! {
+    /// The value in the socket storage of counted pods. Accepted sockets inherit it from their listener.
+    #[derive(Debug)]
+    pub struct CountedSocket: 24 bytes {
+        /// The pod; for an open connection also its caller and kind.
+        0 => origin: ConnectionOrigin,
+        /// Not zero while the socket is part of [`Connections`].
+        16 => is_open: u64,
+    }
+}
+
+record! {
+    /// Key of the map of redirects: the destination of a `connect()`.
+    #[derive(Debug, PartialOrd, Ord)]
+    pub struct Destination: 20 bytes {
+        /// IP address.
+        0 => address: SourceAddress,
+        /// Port in host byte order, widened so that the key has no padding.
+        16 => port: u32,
+    }
+}
+
+record! {
+    /// Value of the map of redirects.
+    #[derive(Debug)]
+    pub struct RedirectEntry: 32 bytes {
+        /// Expiry in nanoseconds of `CLOCK_MONOTONIC`, so that no redirect outlives its agent or its gateway.
+        0 => until: u64,
+        /// The gateway's port for the function.
+        8 => to: Destination,
+        /// The function, if the key is the address of one of its pods; `NONE` for the address of a Service.
+        28 => function: Identity,
+    }
+}
+
 /// Further counters of the eBPF programs. In the map they follow those of `policy::GuardOutcome`.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -476,8 +555,16 @@ pub mod map_names {
     pub const FROZEN: &str = "FROZEN";
     /// A ring buffer of inode numbers: cgroups of frozen pods with an arrival.
     pub const THAWS: &str = "THAWS";
-    /// [`super::ConnectionKey`] of a visit to 1 if it is a scrape, and to 0 if it comes from the node.
-    pub const VISITS: &str = "VISITS";
+    /// Inode number of a function's pod to [`super::Connections`]. Pods without an entry are not counted.
+    pub const CONNECTIONS: &str = "CONNECTIONS";
+    /// [`super::ConnectionOrigin`] to its direct [`super::Connections`]; evicts the least recently used entry.
+    pub const CALLERS: &str = "CALLERS";
+    /// [`super::CountedSocket`] of a socket.
+    pub const COUNTED: &str = "COUNTED";
+    /// [`super::Destination`] to [`super::RedirectEntry`].
+    pub const REDIRECTS: &str = "REDIRECTS";
+    /// One per-CPU `u64`: the number of redirected connections.
+    pub const REDIRECTED: &str = "REDIRECTED";
 }
 
 /// Maximum number of cgroups with an identity: the pods of a node, and some at other levels.
@@ -502,6 +589,12 @@ pub const FORGERS_MAX: u32 = 1024;
 pub const FREEZABLE_MAX: u32 = 1024;
 /// Maximum number of tracked visits to freezable pods.
 pub const VISITS_MAX: u32 = 8192;
+/// Maximum number of tracked handshakes with counted pods. A connection whose entry was evicted counts as direct.
+pub const HANDSHAKES_MAX: u32 = 16_384;
+/// Maximum number of tracked pairs of a pod and a direct caller. They only provide names.
+pub const CALLERS_MAX: u32 = 4096;
+/// Maximum number of redirected destinations.
+pub const REDIRECTS_MAX: u32 = 32_768;
 /// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the counters.
 pub const THAWS_BYTES: u32 = 4096;
 /// Searched levels of the cgroup hierarchy. Pods are at the levels 2 to 4 below the root, and deeper if the node runs

@@ -5,8 +5,8 @@
 //! reject.
 
 use crate::contract::{
-    CallerReply, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, LOG_LINES_PER_SECOND, NameDigest,
-    PortFlags, RuleFlags, Verdict,
+    CallerReply, ConnectionKind, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, LOG_LINES_PER_SECOND,
+    NameDigest, PortFlags, RedirectEntry, RuleFlags, Verdict,
 };
 use crate::tag::TagCheck;
 
@@ -69,6 +69,32 @@ pub fn arrival_of_connection(sender: &SynSender<'_>, port: PortFlags) -> Arrival
     // A gateway makes calls even if it runs in a namespace of monitors.
     let is_scrape = sender.scrapes(port) && !sender.rules.has(RuleFlags::GATEWAY);
     if sender.is_node() || is_scrape || port.has(PortFlags::NO_CALLS) { Arrival::Visit } else { Arrival::Call }
+}
+
+/// Classifies the connection that a SYN opens to a pod of `function`.
+#[inline(always)]
+pub fn kind_of_connection(sender: &SynSender<'_>, function: Identity, port: PortFlags) -> ConnectionKind {
+    // A monitor may also scrape the port that serves calls, without the pod saying so.
+    let passive = RuleFlags::GATEWAY.with(RuleFlags::MONITOR).with(RuleFlags::PASSIVE);
+    if sender.is_node() {
+        ConnectionKind::PASSIVE
+    } else if arrival_of_connection(sender, port) == Arrival::Visit {
+        ConnectionKind::SCRAPE
+    } else if sender.rules.0 & passive.0 != 0 || sender.check == TagCheck::Valid(function) {
+        ConnectionKind::PASSIVE
+    } else {
+        ConnectionKind::DIRECT
+    }
+}
+
+/// Returns whether a redirect applies to a process with this identity and `entry`. Gateways would reach themselves, and
+/// so might an unidentified pod: it may be the gateway of a node that shares the kernel, as in kind. Probes and replicas
+/// mean the very pod whose address they use.
+#[inline(always)]
+pub fn is_redirected(redirect: &RedirectEntry, now: u64, caller: Identity, entry: Option<&IdentityEntry>) -> bool {
+    let means_pod = redirect.function != Identity::NONE && (caller == Identity::NODE || caller == redirect.function);
+    let may_be_gateway = caller == Identity::NONE || entry.is_some_and(|entry| entry.flags.has(IdentityFlags::GATEWAY));
+    now < redirect.until && !means_pod && !may_be_gateway
 }
 
 /// The identity to look up in the map of known workloads, if any.

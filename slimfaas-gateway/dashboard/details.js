@@ -36,6 +36,7 @@ export function showDetails(context, one, view, back) {
     make("p.axis-row", { "aria-hidden": "true" },
       [age(time), age(time / 2), "now"].map((text) => make("span", text))),
     section("replicas", "Replicas", `${one.NumberReady} of ${one.NumberRequested} ready`, replicas(one)),
+    section("services", "Services", "", services(one)),
     section("start", "Last cold start", start && startNote(start), start && waterfall(start)),
     section("queue", "Queue", one.Queue?.Paused && "paused", one.Queue && queue(context, one)),
     section("protection", "Protection", "", protection(history.value?.Protection)),
@@ -63,6 +64,19 @@ function showLogs(context, one, panel) {
 
 const replicas = ({ Pods: pods }) => (pods.length ? plainTable("Replicas", pods.map((pod) =>
   [pod.Name, make("code", pod.Name), [pod.Ready ? "ready" : pod.Status, pod.Message && make("small", pod.Message)]])) : null);
+
+const SERVICE_STATES = {
+  Direct: "connections go straight to the pods",
+  Closing: "about to sleep; a connection keeps it awake",
+  Leaving: "the pods stop; a connection wakes it again",
+  Held: "a connection wakes it",
+  Waking: "connections go through the gateway for now",
+  Proxied: "connections always go through the gateway",
+};
+
+const services = ({ Services: all }) => all && plainTable("Services", all.map(({ Name, Port, State, Reason }) =>
+  [Name, [make("code", Port ? `${Name}:${Port}` : Name), make("small", Reason || SERVICE_STATES[State])],
+    State === "NotUsed" ? "unused" : State.toLowerCase()]));
 
 const startNote = (start) => `${duration(start.Milliseconds)}, of which the gateway ${duration(start.OwnMilliseconds)}`;
 

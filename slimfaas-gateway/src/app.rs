@@ -12,7 +12,7 @@ pub mod source;
 mod store_record;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -29,6 +29,7 @@ use slimfaas_proxy::enqueue::Intake;
 use slimfaas_proxy::pages::Pages;
 use slimfaas_proxy::proxy_warnings::ProxyWarnings;
 use slimfaas_proxy::publish::{Events, EventsError};
+use slimfaas_proxy::service::ServicePorts;
 use slimfaas_proxy::stats::TrafficStats;
 use slimfaas_proxy::{Gateway, listener};
 use slimfaas_runtime::drain;
@@ -317,7 +318,8 @@ impl App {
         let triggers = self.scraper.run(signaled(control_watch.named("triggers")));
         workers.spawn_on(&trigger_thread, "triggers", triggers.map(Ok));
         drop(control_watch);
-        let mut cores = spawn_cores(self.listeners, deliveries, &self.gateway, &traffic_watch)?;
+        let mut cores =
+            spawn_cores(self.listeners, self.config.listen.address, deliveries, &self.gateway, &traffic_watch)?;
         drop(traffic_watch);
 
         let (reason, failure) = tokio::select! {
@@ -500,6 +502,7 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
 
 fn spawn_cores(
     listeners: Vec<Vec<std::net::TcpListener>>,
+    address: IpAddr,
     deliveries: Vec<Deliveries>,
     gateway: &Arc<Gateway>,
     drain: &drain::Watch,
@@ -507,13 +510,15 @@ fn spawn_cores(
     // Idle connections take memory too, most of all with TLS.
     let idle_upstream_max = ProcessResources::of_process().idle_upstream_max().min(gateway.admission.state().limit);
     let idle_upstream_max = usize::try_from(idle_upstream_max).unwrap_or(usize::MAX) / listeners.len().max(1);
-    let mut cores = Workers::default();
+    let (mut cores, count) = (Workers::default(), listeners.len());
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");
         let (gateway, drain) = (Arc::clone(gateway), drain.named(&name));
         let (ended, end) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            let _gone = ended.send(listener::run(listeners, gateway, idle_upstream_max, deliveries, drain)).is_err();
+            let ports = ServicePorts { address, core, cores: count };
+            let _gone =
+                ended.send(listener::run(listeners, ports, gateway, idle_upstream_max, deliveries, drain)).is_err();
         })?;
         let panicked = |_dropped| Err(io::Error::other("the thread panicked"));
         cores.spawn(name, async move { end.await.unwrap_or_else(panicked) });

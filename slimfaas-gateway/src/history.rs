@@ -59,6 +59,12 @@ impl History {
         let live = &function.live;
         let last_call = live.last_call();
         let last_caller = live.callers.caller_at(last_call).map(|caller| caller.to_string());
+        let direct = function.direct_connections();
+        // Each gateway dates a direct connection by its own report, and tells its peers.
+        let was_direct = live.direct.last_use().is_some_and(|at| at.until(last_call) < Duration::from_secs(1));
+        let direct_caller =
+            direct.callers.first().filter(|_| was_direct).map(|it| format!("{it}, on a direct connection"));
+        let last_caller = last_caller.or(direct_caller);
         let records = self.records.lock();
         let record = records.functions.get(&function.id);
         let seen = record.and_then(FunctionRecord::seen);
@@ -82,6 +88,8 @@ impl History {
                 .then(|| LastCall { age: last_call.until(Tick::of(now)), by: last_caller.as_deref() }),
             frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
             in_flight: live.in_flight(),
+            direct,
+            service_obstacle: function.services.obstacle.as_deref(),
             waiting: live.waiting(),
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
         });

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use slimfaas_config::Config;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
-use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec};
+use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::visibility;
 use slimfaas_runtime::net::upstream::UpstreamConnector;
@@ -199,7 +199,7 @@ impl ApiDocuments {
                 found.collect::<Option<_>>().ok_or(DocumentsError::NoFunction)?
             }
         };
-        selected.retain(|function| function.spec.api_document != ApiDocumentPath::Nowhere);
+        selected.retain(|function| function.spec.has_api_document());
         Ok(selected)
     }
 

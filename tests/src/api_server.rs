@@ -99,8 +99,8 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
 
 /// Returns the resource name if this server lists and watches that resource.
 fn served(kind: &str) -> Option<&'static str> {
-    ["deployments", "statefulsets", "pods", "services", "secrets", "serviceaccounts", "daemonsets", "namespaces"]
-        .into_iter()
+    "deployments statefulsets pods services endpointslices secrets serviceaccounts daemonsets namespaces"
+        .split(' ')
         .find(|served| *served == kind)
 }
 

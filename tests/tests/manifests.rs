@@ -42,7 +42,7 @@ const EVERYTHING: &[&str] = &[
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
-    "ignoreAgent=true",
+    "ignoreAgent=true,services.enabled=true,services.ports=10000-10099",
     "kafka.enabled=true,kafka.replicas=2,kafka.image.tag=dev,kafka.resources.limits.memory=64Mi",
     "kafka.extraEnv[0].name=Kafka__BootstrapServers,kafka.extraEnv[0].value=kafka:9092",
     "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
@@ -132,7 +132,7 @@ fn every_kustomization_builds() -> Result<()> {
         .iter()
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
-    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift";
+    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift services";
     let expected = overlays.split(' ').map(|name| format!("kustomize/overlays/{name}")).chain(
         ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
             .map(str::to_owned),
@@ -242,10 +242,10 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
 }
 
 #[test]
-fn the_chart_installs_the_overlays_of_kafka_and_monitoring() -> Result<()> {
-    let test = "the_chart_installs_the_overlays_of_kafka_and_monitoring";
+fn the_chart_installs_the_overlays_of_optional_features() -> Result<()> {
+    let test = "the_chart_installs_the_overlays_of_optional_features";
     let Some(renderer) = renderer(test) else { return Ok(()) };
-    for name in ["kafka", "monitoring"] {
+    for name in ["kafka", "monitoring", "services"] {
         let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(name))?)?;
         let installed = objects(&renderer.chart("default", &[&format!("{name}.enabled=true")])?)?;
         assert_same(&without_labels(installed)?, &without_labels(overlay)?);
@@ -306,15 +306,16 @@ fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
 fn another_namespace_and_all_components_together() -> Result<()> {
     let Some(renderer) = renderer("another_namespace_and_all_components_together") else { return Ok(()) };
     let scratch = Scratch::new("kustomize")?;
-    gateway_elsewhere(scratch.path(), &["ha", "nodeport", "ingress", "ephemeral"])?;
+    gateway_elsewhere(scratch.path(), &["ha", "nodeport", "ingress", "ephemeral", "services"])?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
-    assert_eq!(objects.len(), base(&renderer)?.len() + 1);
+    assert_eq!(objects.len(), base(&renderer)?.len() + 3);
     for object in &objects {
         assert_eq!(object["metadata"]["namespace"], "elsewhere", "{}", identity(object));
     }
     let binding = find(&objects, "RoleBinding/elsewhere/slimfaas")?;
     let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "elsewhere"}]);
     assert_eq!(binding["subjects"], account);
+    assert_eq!(find(&objects, "RoleBinding/elsewhere/slimfaas-services")?["subjects"], account);
     let set = &find(&objects, "StatefulSet/elsewhere/slimfaas")?["spec"];
     assert_eq!(set["replicas"], 3);
     let kept = set["volumeClaimTemplates"].as_array().map(Vec::len);
@@ -334,6 +335,8 @@ fn the_agents_permissions_are_exactly_these() -> Result<()> {
     let (watch, own) = (["list", "watch"], ["slimfaas-agent"]);
     let everywhere = json!([
         {"apiGroups": [""], "resources": ["pods", "serviceaccounts"], "verbs": watch},
+        {"apiGroups": [""], "resources": ["services"], "verbs": watch},
+        {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": watch},
         {"apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"]},
         {"apiGroups": [""], "resources": ["namespaces"], "resourceNames": ["1e3"], "verbs": watch},
     ]);
@@ -515,6 +518,10 @@ fn permissions_are_exactly_these() -> Result<()> {
         json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}),
         json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["slimfaas-peer"], "verbs": ["get"]}),
     ];
+    let services = json!([
+        {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch", "create", "patch", "delete"]},
+        {"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["rolebindings"], "resourceNames": ["slimfaas-services"], "verbs": ["get"]},
+    ]);
     let own = Value::from([&everywhere[..], &local[..], &key[..]].concat());
     let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
     let mut others = 0;
@@ -524,6 +531,10 @@ fn permissions_are_exactly_these() -> Result<()> {
         }
         for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {
             assert_eq!(role["kind"], "Role", "{name}");
+            if role["metadata"]["name"] == "slimfaas-services" {
+                assert_eq!(role["rules"], services, "{name}");
+                continue;
+            }
             let is_own = role["metadata"]["namespace"] == "default";
             others += usize::from(!is_own);
             let expected = match is_own {

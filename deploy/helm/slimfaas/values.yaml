@@ -75,6 +75,12 @@ peerKey:
 # and freeze no pods for it.
 ignoreAgent: false
 
+# The Services of functions wake them (docs/services.md). The gateway then writes EndpointSlices, which only a cluster
+# administrator can allow. Each function with such Services takes one port of the range.
+services:
+  enabled: false
+  ports: 20000-21999
+
 # The Kafka connector: records of topics call functions (docs/kafka.md).
 kafka:
   enabled: false

@@ -49,7 +49,7 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
         let arrival = policy::arrival_of_connection(&sender, port);
         // Losing an entry makes a visit count as data, or the other way round; both thaw the pod.
         let _lost = match arrival {
-            Arrival::Visit => maps::VISITS.insert(visit, u8::from(!sender.is_node()), 0),
+            Arrival::Visit => maps::VISITS.insert(visit, 1_u8, 0),
             _ => maps::VISITS.remove(visit),
         };
         return Some(arrival);

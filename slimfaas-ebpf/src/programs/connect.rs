@@ -1,9 +1,14 @@
-//! `cgroup/connect4` and `connect6`: store the identity of the connecting process with its socket. These hooks run in
-//! the context of the process; the SYN is sent in another one.
+//! `cgroup/connect4` and `connect6`: store the identity of the connecting process with its socket, and redirect
+//! connections for sleeping functions to a gateway. These hooks run in the context of the process; the SYN is sent in
+//! another one.
 
+use core::ptr::{read_volatile, write_volatile};
+
+use aya_ebpf::bindings::bpf_sock_addr;
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
-use slimfaas_ebpf::contract::{ANONYMOUS_PRIORITY, Identity};
+use slimfaas_ebpf::contract::{ANONYMOUS_PRIORITY, Destination, Identity, SourceAddress};
+use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::TagCheck;
 
 use super::{cgroup, maps};
@@ -14,28 +19,65 @@ const IPPROTO_TCP: u32 = 6;
 
 #[cgroup_sock_addr(connect4)]
 pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
-    remember_identity(&context)
+    let call = context.sock_addr;
+    let Some(identity) = remember_identity(call) else { return PROCEED };
+    // SAFETY: the kernel gives the context, and allows this field to be read and written.
+    unsafe {
+        if let Some(to) = redirect(call, SourceAddress::from_ipv4((*call).user_ip4), identity) {
+            (*call).user_ip4 = to.d;
+        }
+    }
+    PROCEED
 }
 
 #[cgroup_sock_addr(connect6)]
 pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
-    remember_identity(&context)
+    let call = context.sock_addr;
+    let Some(identity) = remember_identity(call) else { return PROCEED };
+    // SAFETY: the kernel gives the context, and allows these fields to be read and written; each word by itself.
+    unsafe {
+        let word = |at: usize| read_volatile(&raw const (*call).user_ip6[at]);
+        if let Some(to) = redirect(call, SourceAddress::from_ipv6([word(0), word(1), word(2), word(3)]), identity) {
+            let set = |at: usize, word| write_volatile(&raw mut (*call).user_ip6[at], word);
+            let _written = (set(0, to.a), set(1, to.b), set(2, to.c), set(3, to.d));
+        }
+    }
+    PROCEED
 }
 
+/// Returns the identity of the process, or `None` if it does not open a TCP connection.
 #[inline(always)]
-fn remember_identity(context: &SockAddrContext) -> i32 {
-    let address = context.sock_addr;
+fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
     // SAFETY: the kernel gives the context, and allows these fields to be read.
-    let (kind, protocol, socket) = unsafe { ((*address).type_, (*address).protocol, (*address).__bindgen_anon_1.sk) };
+    let (kind, protocol, socket) = unsafe { ((*call).type_, (*call).protocol, (*call).__bindgen_anon_1.sk) };
     if kind != SOCK_STREAM || protocol != IPPROTO_TCP || socket.is_null() {
-        return PROCEED;
+        return None;
     }
+    let own = cgroup::identity_of_current_process();
     // SAFETY: the socket is not null, and the kernel allows this field to be read.
-    let is_anonymous = unsafe { (*socket).priority } == ANONYMOUS_PRIORITY;
-    let identity = if is_anonymous { Identity::NONE } else { cgroup::identity_of_current_process() };
+    let identity = if unsafe { (*socket).priority } == ANONYMOUS_PRIORITY { Identity::NONE } else { own };
     // Unidentified processes need no storage, unless they use a socket with an identity.
     if identity != Identity::NONE || maps::socket_tag(socket).is_some() {
         maps::keep_socket_tag(socket, TagCheck::Valid(identity).store());
     }
-    PROCEED
+    Some(own)
+}
+
+/// If the connection is redirected, replaces its port and returns its new address, which has the same family.
+#[inline(always)]
+fn redirect(call: *mut bpf_sock_addr, address: SourceAddress, caller: Identity) -> Option<&'static SourceAddress> {
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    let port = u16::from_be(unsafe { read_volatile(&raw const (*call).user_port) } as u16).into();
+    // SAFETY: the agent replaces the whole element.
+    let redirect = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
+    if !policy::is_redirected(redirect, maps::now(), caller, maps::known(TagCheck::Valid(caller))) {
+        return None;
+    }
+    if let Some(count) = maps::REDIRECTED.get_ptr_mut(0) {
+        // SAFETY: the value belongs to this CPU.
+        unsafe { *count += 1 };
+    }
+    // SAFETY: the kernel allows this field to be written.
+    unsafe { write_volatile(&raw mut (*call).user_port, (redirect.to.port as u16).to_be().into()) };
+    Some(&redirect.to.address)
 }

@@ -1,5 +1,6 @@
 //! `cgroup_skb/ingress`: drops SYNs to guarded and unclassified pods unless their tag allows the connection. The
-//! program runs for every packet to every pod; for established connections it only reads the socket's state.
+//! program runs for every packet to every pod; for established connections it only reads the socket's state. It
+//! also reports the SYNs that it allows to `connections`.
 
 use core::ptr;
 
@@ -15,7 +16,7 @@ use slimfaas_ebpf::policy::{self, GuardOutcome, SynSender};
 use slimfaas_ebpf::segment::{Segment, read_segment};
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
-use super::{log, maps};
+use super::{connections, log, maps};
 
 const PASS: i32 = 1;
 const DROP: i32 = 0;
@@ -45,27 +46,35 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
     // SAFETY: not null, and the kernel allows this field to be read.
     let port = unsafe { (*socket).src_port } as u16;
     let pod = find_pod(packet, |cgroup| maps::GUARDS.get_ptr(cgroup).is_some());
-    if !is_guarded(pod, maps::port(pod, port)) {
+    // Looked up for each use: a result that is kept across the tag check multiplies the verifier's work.
+    let is_open = || !is_guarded(pod, maps::port(pod, port));
+    if !connections::mark_listener(socket, pod) && is_open() {
         return PASS;
     }
-    let Some(segment) = read(packet) else { return DROP };
+    let Some(segment) = read(packet) else { return if is_open() { PASS } else { DROP } };
     if !policy::opens_connection(segment.flags) {
         // An ACK with a valid SYN cookie opens a connection without a SYN, and all pods of a node share the secret of
         // the cookies. So only handshakes whose SYN has passed may continue.
-        let is_admitted = connection(packet, pod, segment).is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some());
-        return if is_admitted { PASS } else { DROP };
+        let is_admitted = || connection(packet, pod, segment).is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some());
+        return if is_open() || is_admitted() { PASS } else { DROP };
     }
     let sender = sender(packet, pod, segment);
-    let outcome = policy::decide_guard(&sender, maps::guard(pod), maps::port(pod, port));
-    maps::count_outcome(outcome);
     let Some(connection) = connection(packet, pod, segment) else { return DROP };
-    if outcome.allows() {
+    if !is_open() {
+        let outcome = policy::decide_guard(&sender, maps::guard(pod), maps::port(pod, port));
+        maps::count_outcome(outcome);
+        if !outcome.allows() {
+            record_denial(&connection, port, sender.check, outcome);
+            log::dropped(context, connection.source, port, outcome);
+            return DROP;
+        }
         // The caller retransmits a SYN that could not be recorded.
-        return if maps::ADMITTED.insert(connection, 1_u8, 0).is_ok() { PASS } else { DROP };
+        if maps::ADMITTED.insert(connection, 1_u8, 0).is_err() {
+            return DROP;
+        }
     }
-    record_denial(&connection, port, sender.check, outcome);
-    log::dropped(context, connection.source, port, outcome);
-    DROP
+    connections::begin_handshake(&connection, &sender, maps::port(pod, port));
+    PASS
 }
 
 /// Returns whether SYNs to a port are checked. Unclassified pods are closed only while an agent renews the deadline,

@@ -1,11 +1,13 @@
 //! The eBPF programs, one file per hook; `maps` is shared. They look up data and apply the library's decisions.
 #![no_std]
 #![no_main]
+#![feature(asm_experimental_arch)]
 #![expect(unsafe_code, reason = "eBPF programs call the kernel's helpers")]
 
 mod arrivals;
 mod cgroup;
 mod connect;
+mod connections;
 mod getsockopt;
 mod guard;
 mod log;

@@ -3,15 +3,16 @@
 use core::ffi::c_void;
 use core::ptr;
 
-use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_SK_STORAGE_GET_F_CREATE, bpf_sock};
+use aya_ebpf::bindings::{BPF_F_CLONE, BPF_F_NO_PREALLOC, BPF_SK_STORAGE_GET_F_CREATE, bpf_map_type, bpf_sock};
 use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage};
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_sk_storage_get};
 use aya_ebpf::macros::btf_map;
 use slimfaas_ebpf::contract::{
-    ADMITTED_MAX, Arrivals, CGROUPS_MAX, ConnectionKey, Counter, DENIALS_MAX, DenialEntry, DenialKey, FORGERS_MAX,
-    FREEZABLE_MAX, GUARDS_MAX, GuardEntry, Identity, IdentityEntry, KNOWN_MAX, KernelSetting, OPTIONS_ROOM,
-    PORTS_PER_POD, PortFlags, PortKey, RULES_PER_POD, RuleFlags, RuleKey, SocketTag, SourceAddress, THAWS_BYTES,
-    TagKeys, VISITS_MAX,
+    ADMITTED_MAX, Arrivals, CALLERS_MAX, CGROUPS_MAX, ConnectionKey, ConnectionOrigin, Connections, CountedSocket,
+    Counter, DENIALS_MAX, DenialEntry, DenialKey, Destination, FORGERS_MAX, FREEZABLE_MAX, GUARDS_MAX, GuardEntry,
+    HANDSHAKES_MAX, Identity, IdentityEntry, KNOWN_MAX, KernelSetting, OPTIONS_ROOM, PORTS_PER_POD, PortFlags, PortKey,
+    REDIRECTS_MAX, RULES_PER_POD, RedirectEntry, RuleFlags, RuleKey, SocketTag, SourceAddress, THAWS_BYTES, TagKeys,
+    VISITS_MAX,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome};
 use slimfaas_ebpf::tag::TagCheck;
@@ -59,12 +60,54 @@ pub(crate) static FROZEN: HashMap<u64, u32, { FREEZABLE_MAX as usize }> = HashMa
 pub(crate) static THAWS: RingBuf<u64, { THAWS_BYTES as usize }> = RingBuf::new();
 #[btf_map]
 pub(crate) static VISITS: LruHashMap<ConnectionKey, u8, { VISITS_MAX as usize }> = LruHashMap::new();
+#[btf_map]
+pub(crate) static CONNECTIONS: HashMap<u64, Connections, { GUARDS_MAX as usize }> = HashMap::new();
+#[btf_map]
+pub(crate) static CALLERS: LruHashMap<ConnectionOrigin, Connections, { CALLERS_MAX as usize }> = LruHashMap::new();
+#[btf_map]
+pub(crate) static HANDSHAKES: LruHashMap<ConnectionKey, ConnectionOrigin, { HANDSHAKES_MAX as usize }> =
+    LruHashMap::new();
+#[btf_map]
+static COUNTED: InheritedStorage = InheritedStorage {
+    r#type: ptr::null(),
+    key: ptr::null(),
+    value: ptr::null(),
+    max_entries: ptr::null(),
+    map_flags: ptr::null(),
+};
+#[btf_map]
+pub(crate) static REDIRECTS: HashMap<Destination, RedirectEntry, { REDIRECTS_MAX as usize }, SPARSE> = HashMap::new();
+#[btf_map]
+pub(crate) static REDIRECTED: PerCpuArray<u64, 1> = PerCpuArray::new();
 /// The options of the current packet. Older verifiers allow variable offsets in map values, but not on the stack.
 #[btf_map]
 pub(crate) static OPTIONS: PerCpuArray<[u8; OPTIONS_ROOM], 1> = PerCpuArray::new();
 /// Hides a value from the verifier, which does not track the contents of maps.
 #[btf_map]
 pub(crate) static SCRATCH: PerCpuArray<u64, 1> = PerCpuArray::new();
+
+/// The BTF definition of socket storage with `BPF_F_CLONE`, a flag that aya's `SkStorage` lacks.
+#[repr(C)]
+struct InheritedStorage {
+    r#type: *const [i32; bpf_map_type::BPF_MAP_TYPE_SK_STORAGE as usize],
+    key: *const i32,
+    value: *const CountedSocket,
+    max_entries: *const [i32; 0],
+    map_flags: *const [i32; SPARSE | BPF_F_CLONE as usize],
+}
+
+// SAFETY: the fields only describe the map, and are never accessed.
+unsafe impl Sync for InheritedStorage {}
+
+/// Returns the storage of a full socket in a counted pod. With `creates`, missing storage is added as zeroes.
+#[inline(always)]
+pub(crate) fn counted_socket(socket: *mut bpf_sock, creates: bool) -> Option<*mut CountedSocket> {
+    let flags = if creates { BPF_SK_STORAGE_GET_F_CREATE.into() } else { 0 };
+    let map = ptr::from_ref(&COUNTED).cast_mut().cast();
+    // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
+    let stored = unsafe { bpf_sk_storage_get(map, socket.cast(), ptr::null_mut(), flags) };
+    if stored.is_null() { None } else { Some(stored.cast()) }
+}
 
 /// Returns the tag keys, or `None` until the agent has set them; nothing is signed or verified before.
 #[inline(always)]

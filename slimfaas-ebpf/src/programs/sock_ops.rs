@@ -1,12 +1,12 @@
-//! `sock_ops`: writes the tag into the SYN of a connecting socket, and checks the tag of accepted connections.
-//! Established connections cost nothing, since the callbacks are enabled only for the handshake.
+//! `sock_ops`: writes the tag into the SYN of a connecting socket, and checks and counts accepted connections.
+//! Established connections cost nothing, since callbacks are enabled only for the handshake and for changes of state.
 
 use core::ptr;
 
 use aya_ebpf::bindings::{
     BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_HDR_OPT_LEN_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB,
-    BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG, bpf_sock,
-    bpf_sock_ops,
+    BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB,
+    BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG, BPF_TCP_CLOSE, bpf_sock, bpf_sock_ops,
 };
 use aya_ebpf::helpers::generated::{
     bpf_load_hdr_opt, bpf_reserve_hdr_opt, bpf_sock_ops_cb_flags_set, bpf_store_hdr_opt,
@@ -17,7 +17,7 @@ use slimfaas_ebpf::contract::{Counter, Identity, OPTION_EXID, OPTION_KIND, OPTIO
 use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
-use super::maps;
+use super::{connections, maps};
 
 const AF_INET6: u32 = 10;
 /// The kernel ignores this result for the operations used here.
@@ -35,7 +35,15 @@ pub(crate) fn tag_sock_ops(context: SockOpsContext) -> u32 {
         BPF_SOCK_OPS_HDR_OPT_LEN_CB => reserve(ops),
         BPF_SOCK_OPS_WRITE_HDR_OPT_CB => write(ops),
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => ask_for_nothing(&context),
-        BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => check(ops),
+        BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => {
+            count(ops);
+            check(ops);
+        }
+        BPF_SOCK_OPS_STATE_CB if context.arg(1) == BPF_TCP_CLOSE => {
+            if let Some(socket) = socket(ops) {
+                connections::closed(socket);
+            }
+        }
         _ => {}
     }
     DONE
@@ -108,6 +116,18 @@ fn write(ops: *mut bpf_sock_ops) {
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
     maps::count(if stored == 0 { Counter::TagWritten } else { Counter::TagRefused });
+}
+
+/// Counts an accepted connection if its pod is counted, and asks for its changes of state.
+#[inline(always)]
+fn count(ops: *mut bpf_sock_ops) {
+    let Some(socket) = socket(ops) else { return };
+    // SAFETY: the kernel gives the context, and allows these fields to be read. Only the first is in network byte order.
+    let (remote, local) = unsafe { (u32::from_be((*ops).remote_port), (*ops).local_port) };
+    if connections::opened(socket, remote_address(ops), (remote << 16 | local).to_be().into()) {
+        // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
+        unsafe { bpf_sock_ops_cb_flags_set(ops, ((*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG) as i32) };
+    }
 }
 
 /// Finds a tag only on listening sockets that save the SYN (`TCP_SAVE_SYN`), like the gateway's.

@@ -26,12 +26,20 @@ pub(super) async fn serve(api: &Api, mut request: OwnRequest<'_>) -> Result<Resp
         return Err(Rejection::NotFound.into());
     }
     let body = request.read_body(FunctionId::default(), REPORT_BYTES_MAX).await?;
-    let report: NodeReport = serde_json::from_slice(&body).map_err(|_invalid| {
+    let mut report: NodeReport = serde_json::from_slice(&body).map_err(|_invalid| {
         api.table.agents.record_rejection(now);
         Rejection::BadRequest("unreadable report; check that agents and gateways have compatible versions")
     })?;
-    api.table.agents.record_report(report.node, report.is_leaving, now);
     let view = api.table.view();
+    // Before the confirmations, on which the leader may act at once.
+    for pod in std::mem::take(&mut report.connections) {
+        if let Some(function) = view.function(&FunctionId::new(&pod.namespace, &pod.function))
+            && let Some(at) = function.live.direct.report(pod, &function.pods, now)
+        {
+            api.wake.called(function, at);
+        }
+    }
+    api.table.agents.record_report(&report, now);
     for GuardReport { namespace, function, pod, problem } in report.guards {
         if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
             function.live.protection.lock().report(&pod, problem, now);

@@ -6,6 +6,7 @@ use http::Response;
 use serde::Serialize;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::service::ServiceStatus;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_scaler::dependency_problems;
@@ -34,6 +35,15 @@ struct Status<'a> {
     /// The external autoscaler that sets the replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     scaled_by: Option<String>,
+    /// The Services that can wake the function.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    services: &'a [ServiceStatus],
+    /// Open connections that bypass the gateways, once the pods have had any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    connections: Option<u32>,
+    /// The latest workloads that made such connections.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    callers: Vec<String>,
     /// Invalid annotations and unmet dependencies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<&'a Problem>,
@@ -43,6 +53,7 @@ impl<'a> Status<'a> {
     /// Builds a function's status. `unmet` lists the dependency problems of all functions.
     fn of(function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
         let unmet = unmet.iter().filter(|(id, _)| *id == function.id).map(|(_, problem)| problem);
+        let direct = function.direct_connections();
         Self {
             number_ready: function.replicas_ready(),
             number_requested: function.replicas_requested,
@@ -52,15 +63,19 @@ impl<'a> Status<'a> {
             wanted_replicas: function.spec.scales_by_demand().map(|_| function.live.wanted.load(Ordering::Relaxed)),
             number_frozen: function.spec.freeze_for.map(|_| function.frozen_pods().frozen),
             scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
+            services: &function.services.all,
+            connections: function.live.direct.last_use().map(|_| direct.open),
+            callers: direct.callers,
             problems: function.problems.iter().chain(unmet).collect(),
         }
     }
 
-    /// Builds the status that `audience` sees. Problems are private, since they may name other functions.
+    /// Builds the status that `audience` sees. Problems, Services and callers are private, since they name other
+    /// workloads.
     fn seen_by(audience: &Audience, function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
         let mut status = Self::of(function, unmet);
         if !audience.sees_private(function) {
-            status.problems.clear();
+            (status.problems, status.services, status.callers) = Default::default();
         }
         status
     }

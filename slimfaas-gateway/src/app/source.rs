@@ -253,6 +253,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         pod_name: config.pod_name.clone(),
         peer_port: config.peer.port,
         shares_key: config.peer.key_file.is_none(),
+        service_ports: config.service_ports.clone(),
     };
     let cluster = KubeCluster::connect(options, Arc::clone(&table)).await?;
     let pod = match &config.store_directory {

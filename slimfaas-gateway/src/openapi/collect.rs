@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
-use slimfaas_model::spec::ApiDocumentPath;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::net::upstream::UpstreamConnector;
@@ -145,10 +144,7 @@ impl ApiDocuments {
                 !remains || last.failed.is_some_and(|at| at.elapsed() >= RETRY_AFTER)
             });
             let is_frozen = || function.spec.freeze_for.is_some() && function.frozen_pods().frozen > 0;
-            is_new
-                && !is_frozen()
-                && !function.endpoints.is_empty()
-                && function.spec.api_document != ApiDocumentPath::Nowhere
+            is_new && !is_frozen() && !function.endpoints.is_empty() && function.spec.has_api_document()
         };
         let due = match &changed {
             Some(changed) => changed.iter().filter_map(|id| view.function(id)).filter(is_due).collect::<Vec<_>>(),

@@ -86,6 +86,7 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             pod_name: "slimfaas-0".to_owned(),
             peer_port: 1,
             shares_key: false,
+            service_ports: None,
         };
         let cluster = KubeCluster::connect(options, Table::new(NAMESPACE)).await?;
         let (_trigger, end) = drain::channel();

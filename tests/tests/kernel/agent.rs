@@ -82,7 +82,7 @@ impl AgentSetup {
     }
 }
 
-fn wait(what: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(super) fn wait(what: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     while !is_done()? {
         ensure!(Instant::now() < deadline, "timed out waiting until {what}");

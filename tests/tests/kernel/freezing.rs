@@ -315,7 +315,7 @@ fn a_collector_that_keeps_its_connection_does_not_prevent_freezing() {
         ensure!(collector.send(&get())? == "200");
         freezing.wait_frozen()?;
         let open = connections::to_servers_of(Path::new("/proc"), freezing.function.0.id())?;
-        ensure!(!open.is_empty(), "the pod was frozen only after it closed the collector's connection");
+        ensure!(open > 0, "the pod was frozen only after it closed the collector's connection");
         Ok(())
     });
 }

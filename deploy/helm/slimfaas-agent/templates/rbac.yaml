@@ -14,6 +14,13 @@ rules:
   - apiGroups: [""]
     resources: [pods, serviceaccounts]
     verbs: [list, watch]
+  # Connections to the Services of sleeping functions are redirected to a gateway.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list, watch]
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch]
   # Determines the namespaces in which a gateway has authority.
   - apiGroups: [authorization.k8s.io]
     resources: [subjectaccessreviews]

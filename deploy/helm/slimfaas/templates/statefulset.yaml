@@ -96,6 +96,9 @@ spec:
             {{- with .Values.namespaces }}
             - {name: SlimFaas__Namespaces, value: {{ join "," . | quote }}}
             {{- end }}
+            {{- if .Values.services.enabled }}
+            - {name: SlimFaas__Services__Ports, value: {{ .Values.services.ports | quote }}}
+            {{- end }}
             {{- include "slimfaas.checkHosts" . }}
             {{- with .Values.functionDomains }}
             - {name: SlimFaas__FunctionDomains, value: {{ join "," . | quote }}}

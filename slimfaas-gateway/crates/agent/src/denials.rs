@@ -43,11 +43,7 @@ pub(crate) fn between(
         Some(Denial {
             namespace: function.namespace.to_string(),
             function: function.name.to_string(),
-            caller: match workloads.get(&denial.caller) {
-                // The name comes from an owner reference that another tenant wrote, and ends up in terminals.
-                Some(caller) => format!("{}/{}", caller.namespace, caller.name.replace(char::is_control, "?")),
-                None => denial.source.to_string(),
-            },
+            caller: workloads.get(&denial.caller).map_or_else(|| denial.source.to_string(), PodOwner::shown),
             reason: denial.outcome.as_str().to_owned(),
             count,
         })

@@ -22,7 +22,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use slimfaas_cluster::kube::node::objects::NodePod;
-use slimfaas_ebpf::contract::ConnectionKey;
 use slimfaas_model::freeze::{FreezeState, PodReport};
 use slimfaas_runtime::clock::{self, Instant};
 use tokio::sync::{mpsc, watch};
@@ -400,13 +399,7 @@ impl ManagedPod {
         loop {
             let sample = self.sample(&containers, counters, &settings.proc)?;
             let wait = match self.plan.step(sample, may_freeze, settings.times) {
-                FreezeStep::Wait(time) => {
-                    if !self.plan.is_frozen() {
-                        // The cached count is valid only between visits: clients may connect while the pod is in use.
-                        self.clients = Clients::default();
-                    }
-                    time
-                }
+                FreezeStep::Wait(time) => time,
                 FreezeStep::Thaw => {
                     containers.thaw()?;
                     self.end_page_out();
@@ -432,16 +425,15 @@ impl ManagedPod {
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
         let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
-        let pod = self.candidate.cgroup.id;
-        let is_scrape = |connection: ConnectionKey| counters.is_scrape(ConnectionKey { pod, ..connection });
-        match self.clients.are_connected(&settings.proc, process, is_scrape)? {
+        let connections = counters.connections.read(self.candidate.cgroup.id)?;
+        match self.clients.are_connected(&settings.proc, process, connections)? {
             None => return Ok(COUNT_POLL_INTERVAL),
             Some(true) => {
                 return Ok(self.plan.aborted(before, settings.times, Some("clients keep connections to it open")));
             }
             Some(false) => {}
         }
-        if self.clients.has_scrapes {
+        if crate::connections::open(connections.scrapes) > 0 {
             let earlier = std::mem::replace(&mut self.cpu_time, containers.cpu_time()?);
             if self.cpu_time > earlier + SCRAPE_CPU_TIME {
                 return Ok(self.plan.aborted(before, settings.times, None));

@@ -1,21 +1,22 @@
-//! Reports guards, denials and frozen pods to the gateways, and collects their permissions to freeze.
+//! Reports guards, denials, connections and frozen pods to the gateways, and collects their permissions to freeze.
 //!
 //! Gateways are untrusted. The agent opens every connection and sets its pace, each gateway has a task of its own, and
 //! a report covers only the namespaces of that gateway's authority. No message is on the path of a thaw.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::join_all;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use slimfaas_model::address::Address;
-use slimfaas_model::agent::{Denial, GuardReport, NodeReport, REPORT_PATH, ReportReply};
+use slimfaas_model::agent::{Denial, GuardReport, NodeReport, PodConnections, REPORT_PATH, ReportReply};
 use slimfaas_model::freeze::PodReport;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::clock::{self, Instant};
@@ -33,6 +34,10 @@ use super::policy::{KnownGateway, NodeFacts};
 const PERIOD: Duration = Duration::from_secs(2);
 /// Interval between reports without pods, which are most reports in a large cluster.
 const IDLE_PERIOD: Duration = Duration::from_secs(8);
+/// Interval between reports while a closing waits for them.
+const CLOSING_PERIOD: Duration = Duration::from_millis(250);
+/// Time for which connections are still redirected to failing gateways if none of their peers works.
+const OUTAGE_GRACE: Duration = Duration::from_secs(15);
 /// Minimum interval between reports.
 const SPACING: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -60,6 +65,24 @@ impl KnownGateway {
     }
 }
 
+/// The latest sample of this node's connections and redirects.
+#[derive(Default)]
+pub(crate) struct NodeTraffic {
+    pub(crate) connections: Vec<PodConnections>,
+    /// Namespace and id of each slice's closing that is in force.
+    pub(crate) closings: Vec<(Arc<str>, u64)>,
+}
+
+impl NodeTraffic {
+    /// Returns what a gateway must learn at once if it changes: its closings, and the pods that are in direct use.
+    fn urgent(&self, gateway: &KnownGateway) -> (Vec<u64>, Vec<String>) {
+        let closings = self.closings.iter().filter(|(namespace, _)| gateway.may_see(namespace));
+        let is_used = |pod: &&PodConnections| pod.open > 0 || Duration::from_millis(pod.idle_ms) < PERIOD;
+        let used = self.connections.iter().filter(is_used).filter(|pod| gateway.may_see(&pod.namespace));
+        (closings.map(|(_, id)| *id).collect(), used.map(|pod| pod.pod.clone()).collect())
+    }
+}
+
 /// The tasks that report to the gateways. Dropping it aborts them.
 pub(crate) struct GatewayLink {
     reporter: Arc<Reporter>,
@@ -69,12 +92,14 @@ pub(crate) struct GatewayLink {
 struct Reporter {
     node: String,
     freezer: FreezerChannels,
+    traffic: watch::Sender<NodeTraffic>,
     state: Mutex<ReporterState>,
 }
 
 #[derive(Default)]
 struct ReporterState {
     guards: Vec<GuardReport>,
+    agents: u32,
     recipients: BTreeMap<KnownGateway, ReportRecipient>,
     /// Expiry of the permission to freeze, by pod UID.
     permitted: BTreeMap<Arc<str>, Instant>,
@@ -86,6 +111,8 @@ struct ReportRecipient {
     denials: Vec<Denial>,
     /// The gateway's last reply, by pod UID; empty if the exchange failed.
     votes: Vec<(Arc<str>, bool)>,
+    /// Time of the first of the consecutive failed exchanges.
+    failing_since: Option<Instant>,
     task: JoinSet<()>,
 }
 
@@ -93,19 +120,20 @@ impl GatewayLink {
     /// Creates a link without gateways. `freezer` is `None` if this agent freezes no pods.
     pub(crate) fn start(node: String, freezer: Option<FreezerChannels>) -> Self {
         let idle = || FreezerChannels { reports: watch::channel(Arc::default()).1, allowed: watch::Sender::default() };
-        let reporter = Arc::new(Reporter { node, freezer: freezer.unwrap_or_else(idle), state: Mutex::default() });
+        let (freezer, traffic) = (freezer.unwrap_or_else(idle), watch::Sender::default());
+        let reporter = Arc::new(Reporter { node, freezer, traffic, state: Mutex::default() });
         let mut expiry = JoinSet::new();
         expiry.spawn(Arc::clone(&reporter).expire_permissions());
         Self { reporter, _expiry: expiry }
     }
 
     /// Replaces the gateways and the guards. Call it only once the kernel enforces these guards.
-    pub(crate) fn publish(&self, NodeFacts { mut gateways, guards }: NodeFacts) {
+    pub(crate) fn publish(&self, NodeFacts { mut gateways, guards, agents }: NodeFacts) {
         gateways.sort_unstable();
         let by_namespace = gateways.chunk_by(|one, other| one.namespace == other.namespace);
         let wanted: BTreeSet<&KnownGateway> = by_namespace.flat_map(|pods| pods.iter().take(GATEWAYS_MAX)).collect();
         let mut state = self.reporter.state.lock();
-        state.guards = guards;
+        (state.guards, state.agents) = (guards, agents);
         state.recipients.retain(|gateway, _| wanted.contains(gateway));
         for gateway in wanted {
             let recipient = state.recipients.entry(gateway.clone()).or_default();
@@ -113,6 +141,24 @@ impl GatewayLink {
                 recipient.task.spawn(Arc::clone(&self.reporter).run(gateway.clone()));
             }
         }
+    }
+
+    /// Replaces the sample of connections and redirects.
+    pub(crate) fn publish_traffic(&self, traffic: NodeTraffic) {
+        self.reporter.traffic.send_replace(traffic);
+    }
+
+    /// Returns the gateways that connections may be redirected to, each with the namespaces of its authority.
+    pub(crate) fn working_gateways(&self) -> BTreeMap<IpAddr, BTreeSet<Arc<str>>> {
+        let state = self.reporter.state.lock();
+        let healthy = state.recipients.iter().filter(|(_, recipient)| recipient.failing_since.is_none());
+        let served: BTreeSet<_> = healthy.map(|(gateway, _)| &gateway.namespace).collect();
+        let working = state.recipients.iter().filter(|(gateway, recipient)| {
+            recipient
+                .failing_since
+                .is_none_or(|at| !served.contains(&gateway.namespace) && clock::now() < at + OUTAGE_GRACE)
+        });
+        working.map(|(gateway, _)| (gateway.address.ip(), gateway.authority.clone())).collect()
     }
 
     /// Adds a denial to the next report for each gateway with authority over the function.
@@ -148,12 +194,14 @@ impl Drop for GatewayLink {
 impl Reporter {
     /// Reports to one gateway until the task is aborted.
     async fn run(self: Arc<Self>, gateway: KnownGateway) {
-        let mut freezable = self.freezer.reports.clone();
+        let (mut freezable, mut traffic) = (self.freezer.reports.clone(), self.traffic.subscribe());
         let (mut failures, mut heartbeat) = (0, clock::now());
         loop {
             let pods = gateway.visible(&freezable.borrow());
+            let urgent = traffic.borrow().urgent(&gateway);
             let report = self.take_report(&gateway, &pods);
-            let is_empty = pods.is_empty() && report.guards.is_empty() && report.denials.is_empty();
+            let is_empty =
+                report == NodeReport { node: self.node.clone(), agents: report.agents, ..NodeReport::default() };
             if !is_empty || clock::now() >= heartbeat {
                 let reply = exchange(gateway.address, &report).await;
                 self.record_votes(&gateway, &pods, reply.as_ref().ok());
@@ -175,12 +223,17 @@ impl Reporter {
                     std::future::pending::<()>().await;
                 }
             };
-            let _changed_or_due = timeout(PERIOD, changed).await;
+            tokio::select! {
+                biased; // each leads to a report
+                () = changed => {}
+                _changed = traffic.wait_for(|traffic| traffic.urgent(&gateway) != urgent).map(drop) => {}
+                () = sleep(if urgent.0.is_empty() { PERIOD } else { CLOSING_PERIOD }) => {}
+            }
         }
     }
 
     fn take_report(&self, gateway: &KnownGateway, pods: &[(Arc<str>, PodReport)]) -> NodeReport {
-        let mut state = self.state.lock();
+        let (mut state, traffic) = (self.state.lock(), self.traffic.borrow());
         let denials = state.recipients.get_mut(gateway).map(|recipient| std::mem::take(&mut recipient.denials));
         NodeReport {
             node: self.node.clone(),
@@ -188,12 +241,16 @@ impl Reporter {
             guards: state.guards.iter().filter(|guard| gateway.may_see(&guard.namespace)).cloned().collect(),
             freezable: pods.iter().map(|(_, pod)| pod.clone()).collect(),
             denials: denials.unwrap_or_default(),
+            connections: traffic.connections.iter().filter(|pod| gateway.may_see(&pod.namespace)).cloned().collect(),
+            closings: traffic.urgent(gateway).0,
+            agents: state.agents,
         }
     }
 
     fn record_votes(&self, gateway: &KnownGateway, pods: &[(Arc<str>, PodReport)], reply: Option<&ReportReply>) {
         let votes = pods.iter().zip(reply.into_iter().flat_map(|reply| &reply.may_freeze));
         if let Some(recipient) = self.state.lock().recipients.get_mut(gateway) {
+            recipient.failing_since = reply.is_none().then(|| recipient.failing_since.unwrap_or_else(clock::now));
             recipient.votes = votes.filter_map(|((uid, _), vote)| Some((Arc::clone(uid), (*vote)?))).collect();
         }
         self.update_freezer();
@@ -261,7 +318,7 @@ mod tests {
     async fn only_gateways_with_authority_decide_on_freezing() {
         let link = GatewayLink::start("node".to_owned(), None);
         let (one, two, hostile) = (gateway("shop", "one"), gateway("shop", "two"), gateway("bank", "hostile"));
-        link.publish(NodeFacts { gateways: vec![one.clone(), two.clone(), hostile.clone()], guards: Vec::new() });
+        link.publish(NodeFacts { gateways: vec![one.clone(), two.clone(), hostile.clone()], ..NodeFacts::default() });
         let state = FreezeState::Awake;
         let pod = PodReport { namespace: "shop".into(), function: "f".into(), pod: "f-1".into(), state };
         let pods = [(Arc::from("uid"), pod)];
@@ -288,7 +345,11 @@ mod tests {
         let link = GatewayLink::start("node".to_owned(), None);
         let hostile = (0..100).map(|number| gateway("bank", &number.to_string()));
         let guard = GuardReport { namespace: "shop".into(), function: "f".into(), pod: "f-1".into(), problem: None };
-        link.publish(NodeFacts { gateways: hostile.chain([gateway("shop", "0")]).collect(), guards: vec![guard] });
+        link.publish(NodeFacts {
+            gateways: hostile.chain([gateway("shop", "0")]).collect(),
+            guards: vec![guard],
+            agents: 0,
+        });
         assert_eq!(link.reporter.state.lock().recipients.len(), GATEWAYS_MAX + 1);
         for number in 0..100 {
             let (caller, reason) = ((number / 2).to_string(), String::new());

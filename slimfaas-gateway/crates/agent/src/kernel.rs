@@ -1,9 +1,11 @@
 //! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their maps.
 
 mod arrivals;
+mod connections;
 mod error;
 mod links;
 mod maps;
+mod redirects;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +17,9 @@ pub(crate) use arrivals::{ArrivalCounters, ThawReports};
 use aya::programs::{CgroupSkb, CgroupSockAddr, CgroupSockopt, Program, SockOps};
 use aya::{Ebpf, EbpfLoader};
 use aya_log::EbpfLogger;
+pub(crate) use connections::{CallerCounts, ConnectionCounts};
 pub use error::KernelError;
+pub(crate) use maps::now;
 pub use maps::{Forger, KernelCounters};
 
 pub use crate::denials::KernelDenial;
@@ -27,7 +31,7 @@ use super::desired::{MapChange, MapContents};
 use super::pins::Pins;
 
 /// The maps that outlive the agent.
-const PINNED: [&str; 12] = [
+const PINNED: [&str; 15] = [
     map_names::CGROUPS,
     map_names::KNOWN,
     map_names::GUARDS,
@@ -40,6 +44,9 @@ const PINNED: [&str; 12] = [
     map_names::SOCKETS,
     map_names::COUNTERS,
     map_names::FORGERS,
+    map_names::CONNECTIONS,
+    map_names::CALLERS,
+    map_names::COUNTED,
 ];
 
 /// A program's name, with its `enum bpf_attach_type`.
@@ -73,6 +80,8 @@ pub struct Kernel {
     maps: maps::Maps,
     log: EbpfLogger<ProgramLog>,
     links: links::CgroupLinks,
+    pub(crate) connections: ConnectionCounts,
+    pub(crate) redirects: redirects::Redirects,
 }
 
 /// The verifier's statistics of one eBPF program.
@@ -114,7 +123,8 @@ impl Kernel {
         let maps = maps::Maps::take(&mut ebpf)?;
         let log =
             EbpfLogger::init_with_logger(&mut ebpf, ProgramLog).map_err(|error| KernelError::Log(error.to_string()))?;
-        Ok(Self { ebpf, maps, log, links: links::CgroupLinks::new(options.pins) })
+        let (connections, redirects) = (ConnectionCounts::take(&mut ebpf)?, redirects::Redirects::take(&mut ebpf)?);
+        Ok(Self { ebpf, maps, log, links: links::CgroupLinks::new(options.pins), connections, redirects })
     }
 
     /// Attaches the guard as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
@@ -168,7 +178,7 @@ impl Kernel {
 
     /// Takes the maps and the program that the freezer needs. Call it only once.
     pub(crate) fn take_arrivals(&mut self) -> Result<(ArrivalCounters, ThawReports), KernelError> {
-        ArrivalCounters::take(&mut self.ebpf)
+        ArrivalCounters::take(&mut self.ebpf, self.connections.clone())
     }
 
     /// Reads the current contents of the maps.
@@ -193,7 +203,7 @@ impl Kernel {
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn hold_unclassified(&mut self, time: Duration) -> Result<(), KernelError> {
-        let until = maps::now().saturating_add(time).as_nanos();
+        let until = now().saturating_add(time).as_nanos();
         self.maps.set(KernelSetting::HoldUntil, u64::try_from(until).unwrap_or(u64::MAX))
     }
 

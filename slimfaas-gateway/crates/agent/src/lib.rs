@@ -4,7 +4,8 @@
 //! Start with `run`, which watches the API server and the node. `observed` holds what it has seen, including the
 //! `authority` of installations, the `secrets`, and the progress of an `uninstall`. `policy` derives the map contents
 //! ([`desired`]) from that, [`kernel`] writes them, and [`pins`] lets them outlive the agent's process. `gateways`
-//! reports the result.
+//! reports the result, and the direct `connections` of pods. `redirects` sends connections for sleeping functions to
+//! a gateway.
 //! [`capabilities`] reports what a node lacks, `paths` locates the cgroups and the bpffs, and [`freezer`] freezes idle
 //! pods.
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -13,6 +14,7 @@ mod authority;
 mod bpf;
 pub mod capabilities;
 mod cgroups;
+mod connections;
 mod denials;
 pub mod desired;
 pub mod freezer;
@@ -22,6 +24,7 @@ mod observed;
 mod paths;
 pub mod pins;
 mod policy;
+mod redirects;
 mod rotation;
 mod run;
 mod secrets;

@@ -1,6 +1,7 @@
 //! The state that the agent has observed from the API server and the node. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use slimfaas_runtime::clock::Instant;
 
 use super::authority::AuthorityCache;
 use super::desired::MapContents;
+use super::redirects::{ObservedServices, RedirectPlan};
 use super::secrets::ObservedSecret;
 use super::uninstall::OwnObjects;
 
@@ -53,6 +55,7 @@ pub(crate) struct ObservedState {
     pub(crate) found: FoundCgroups,
     pub(crate) authority: AuthorityCache,
     pub(crate) secret: ObservedSecret,
+    pub(crate) services: ObservedServices,
     pub(crate) own: OwnObjects,
 }
 
@@ -68,6 +71,16 @@ impl ObservedState {
             NodeChange::Pod(pod) => return self.put_pod(pod),
             NodeChange::Installation(uid, installation) => self.authority.put(uid, installation),
             NodeChange::Secret(uid, secret) => self.secret.put(uid, secret),
+            NodeChange::Service(uid, service) => {
+                self.services.put_service(uid, *service);
+                return false;
+            }
+            // Only a new namespace needs access reviews.
+            NodeChange::Slice(uid, slice) => return self.services.put_slice(uid, *slice),
+            NodeChange::Gone(AgentWatch::Services | AgentWatch::Slices, uid) => {
+                self.services.remove(&uid);
+                return false;
+            }
             NodeChange::Own { watch, uid, enables_log } => {
                 self.own.put(watch, uid);
                 if watch == AgentWatch::DaemonSet {
@@ -142,7 +155,7 @@ impl ObservedState {
         if !self.has_listed([AgentWatch::Pods, AgentWatch::Installations]) {
             return;
         }
-        let mut needed = BTreeMap::<Arc<str>, bool>::new();
+        let mut needed: BTreeMap<Arc<str>, bool> = self.services.namespaces().map(|name| (name, false)).collect();
         for (pod, _) in self.pods().filter(|(pod, _)| pod.is_function) {
             *needed.entry(Arc::clone(&pod.owner.namespace)).or_default() |= pod.node == self.node;
         }
@@ -168,6 +181,14 @@ impl ObservedState {
     /// Returns the pods of all nodes, with the digests of their workloads.
     pub(crate) fn pods(&self) -> impl Iterator<Item = (&NodePod, IdentityEntry)> {
         self.pods.values().map(|(pod, entry)| (&**pod, *entry))
+    }
+
+    /// Plans this node's redirects; see [`ObservedServices::plan`].
+    pub(crate) fn plan_redirects(&mut self, may_use: impl Fn(&str, IpAddr) -> bool, now: Instant) -> RedirectPlan {
+        let seed = namespace_digest(&self.node).a as usize;
+        // The address of a deleted pod may belong to a new one while its cgroup still exists.
+        let pods = self.pods.iter().filter(|(uid, _)| !self.deleted.contains(*uid)).map(|(_, (pod, _))| &**pod);
+        self.services.plan(pods, may_use, seed, now)
     }
 
     /// Returns the pods of this node, with their cgroups once these exist.

@@ -164,6 +164,7 @@ fn rules(
         .chain(observed.authority.over(namespace).map(|installation| (digest_of(installation), RuleFlags::GATEWAY)))
         .chain(access.allowed.iter().map(|caller| (selected(caller), RuleFlags::ALLOWED)))
         .chain(settings.monitors.iter().map(|caller| (selected(caller), RuleFlags::MONITOR)))
+        .chain(access.passive.iter().map(|caller| (selected(caller), RuleFlags::PASSIVE)))
         .collect()
 }
 
@@ -175,7 +176,7 @@ fn has_agents_everywhere(observed: &ObservedState, settings: &PolicySettings, in
     pods().all(|pod| nodes.contains(&pod.node) || observed.installation_of(pod).as_ref() != Some(installation))
 }
 
-fn identity(salt: Key, owner: &PodOwner) -> Identity {
+pub(crate) fn identity(salt: Key, owner: &PodOwner) -> Identity {
     identity_of(salt, &owner.namespace, &owner.kind, &owner.name)
 }
 
@@ -199,10 +200,12 @@ pub(crate) struct KnownGateway {
 pub(crate) struct NodeFacts {
     pub(crate) gateways: Vec<KnownGateway>,
     pub(crate) guards: Vec<GuardReport>,
+    /// Number of nodes with an agent's pod and a ready pod. A node that is down soon has none of the latter.
+    pub(crate) agents: u32,
 }
 
 /// Returns the gateways and the guards to report to them, once the kernel holds the policy.
-pub(crate) fn node_facts(observed: &ObservedState) -> NodeFacts {
+pub(crate) fn node_facts(observed: &ObservedState, settings: &PolicySettings) -> NodeFacts {
     let gateways = observed.pods().filter_map(|(pod, _)| {
         let (address, installation) = (pod.address?, observed.installation_of(pod)?);
         let authority = observed.authority.of(&installation);
@@ -223,7 +226,11 @@ pub(crate) fn node_facts(observed: &ObservedState) -> NodeFacts {
             problem: problem.map(str::to_owned),
         })
     });
-    NodeFacts { gateways: gateways.collect(), guards: guards.collect() }
+    let nodes = |has: &dyn Fn(&NodePod) -> bool| -> BTreeSet<&Arc<str>> {
+        observed.pods().filter(|(pod, _)| has(pod)).map(|(pod, _)| &pod.node).collect()
+    };
+    let agents = nodes(&|pod| settings.is_agent(pod)).intersection(&nodes(&|pod| pod.is_ready)).count();
+    NodeFacts { gateways: gateways.collect(), guards: guards.collect(), agents: agents.try_into().unwrap_or(u32::MAX) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The agent's main loop: observes the cluster and the node, and reconciles the BPF maps.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,9 +10,9 @@ use std::time::Duration;
 use futures::stream::StreamExt;
 use parking_lot::Mutex;
 use slimfaas_cluster::kube::ConnectError;
-use slimfaas_cluster::kube::node::objects::{AGENT_NAME, AgentWatch, NodeChange};
+use slimfaas_cluster::kube::node::objects::{AGENT_NAME, AgentWatch, NodeChange, NodePod};
 use slimfaas_cluster::kube::node::{NodeApi, NodeApiError};
-use slimfaas_ebpf::contract::GuardFlags;
+use slimfaas_ebpf::contract::{GuardFlags, Identity};
 use slimfaas_model::visibility::CallerSelector;
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::net;
@@ -21,21 +22,23 @@ use tokio::task::JoinSet;
 use super::authority::ReviewRequest;
 use super::desired::MapContents;
 use super::freezer::{FreezeCandidate, FreezeOptions, Freezer};
-use super::gateways::GatewayLink;
-use super::kernel::{Kernel, KernelDenial, KernelError, LoadOptions};
-use super::observed::ObservedState;
+use super::gateways::{GatewayLink, NodeTraffic};
+use super::kernel::{self, CallerCounts, Kernel, KernelDenial, KernelError, LoadOptions};
+use super::observed::{CgroupId, ObservedState};
 use super::paths::{AgentPaths, AgentPathsError, read_object};
 use super::pins::{Pins, PinsError};
 use super::policy::{self, NodePolicy, PolicySettings};
 use super::rotation::random_key;
 use super::status::{self, AgentStatus};
-use super::{cgroups, denials};
+use super::{cgroups, connections, denials};
 
 /// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect anywhere, since a
 /// process without a known cgroup has no identity.
 const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
 /// Default period of cgroup scans, and of metric updates.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
+/// Period at which connections are sampled and redirects are planned.
+const TRAFFIC_PERIOD: Duration = Duration::from_millis(250);
 /// Time after an event of a local pod for which the short scan period applies: a pod's cgroup may never appear.
 const FAST_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after writing the Secret, in which the watch reports the result.
@@ -159,6 +162,8 @@ struct Agent {
     held: NodePolicy,
     /// The last reading of the kernel's denials.
     denials: Vec<KernelDenial>,
+    /// The last reading of the callers of pods.
+    callers: CallerCounts,
     status: Arc<Mutex<AgentStatus>>,
     /// This process has attached its programs. Before that, those of an earlier agent enforce its last policy.
     is_attached: bool,
@@ -199,6 +204,7 @@ impl Agent {
             observed: ObservedState::new(&options.node),
             held: NodePolicy { maps: kernel.read()?, ..NodePolicy::default() },
             denials: kernel.denials()?,
+            callers: CallerCounts::new(),
             status: Arc::default(),
             is_attached: false,
             is_behind: true,
@@ -213,7 +219,7 @@ impl Agent {
     async fn follow(&mut self, api: &NodeApi, node: &str, mut termination: Termination) -> Result<(), AgentError> {
         let mut changes = api.follow(node).ready_chunks(BATCH);
         let (mut reviews, mut secret_writes) = (JoinSet::new(), JoinSet::new());
-        let (mut scanned_at, mut reported_at) = (clock::now(), clock::now());
+        let [mut scanned_at, mut reported_at, mut sampled_at] = [clock::now(); 3];
         let mut signaled_at: Option<Instant> = None;
         loop {
             let review_at = self.start_review(api, &mut reviews);
@@ -227,7 +233,7 @@ impl Agent {
                 Some(_ended) = secret_writes.join_next() => {}
                 Some(batch) = changes.next() => batch.into_iter().for_each(|change| self.observe(change, node)),
                 () = clock::until(review_at) => {}
-                () = clock::until(Some(scanned_at + self.scan_period())) => {}
+                () = clock::until(Some((scanned_at + self.scan_period()).min(sampled_at + TRAFFIC_PERIOD))) => {}
             }
             let now = clock::now();
             if signaled_at.is_some_and(|at| self.observed.own.may_exit(now - at)) {
@@ -242,9 +248,15 @@ impl Agent {
             if self.is_behind {
                 self.reconcile()?;
             }
+            if now >= sampled_at + TRAFFIC_PERIOD {
+                sampled_at = now;
+                if let Err(error) = self.follow_traffic() {
+                    tracing::error!(%error, "failed to count or redirect connections; will retry");
+                }
+            }
             if now >= reported_at + SCAN_PERIOD {
                 reported_at = now;
-                if let Err(error) = self.renew_settings().and_then(|()| self.report_denials()) {
+                if let Err(error) = self.renew_settings().and_then(|()| self.read_callers()) {
                     tracing::error!(%error, "failed to access BPF maps; will retry");
                 }
                 self.publish_status();
@@ -338,14 +350,23 @@ impl Agent {
         if self.is_behind {
             return Ok(());
         }
+        // After the rules, by which connections are classified.
+        let cgroups: BTreeSet<_> = self.observed.found.pods.values().map(|cgroup| cgroup.id).collect();
+        if let Err(error) = self.kernel.connections.follow(self.counted().map(|(_, id)| id), |id| cgroups.contains(&id))
+        {
+            tracing::error!(%error, "failed to count the connections of a pod; it may be stopped while in use");
+        }
         if !self.is_attached {
             self.is_attached = true;
             self.renew_settings()?;
+            // The redirects of an earlier agent end with its programs.
+            self.link.publish(policy::node_facts(&self.observed, &self.settings));
+            self.update_redirects()?;
             self.kernel.attach(&self.root, &self.observed.own_parents())?;
             tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
             self.publish_status();
         }
-        self.link.publish(policy::node_facts(&self.observed));
+        self.link.publish(policy::node_facts(&self.observed, &self.settings));
         self.follow_freezable();
         Ok(())
     }
@@ -376,6 +397,40 @@ impl Agent {
         self.kernel.set_logging(self.observed.is_kernel_log_enabled)
     }
 
+    /// Returns the pods whose connections are counted, with their cgroups.
+    fn counted(&self) -> impl Iterator<Item = (&NodePod, CgroupId)> {
+        let is_counted = |pod: &NodePod| pod.access.as_ref().is_some_and(|access| !access.is_sandboxed);
+        self.observed.local_pods().filter_map(move |(pod, cgroup)| Some((pod, cgroup.filter(|_| is_counted(pod))?.id)))
+    }
+
+    /// Updates the redirects and then samples the connections, so that no confirmation comes with an older sample.
+    fn follow_traffic(&mut self) -> Result<(), KernelError> {
+        if !self.is_attached {
+            return Ok(());
+        }
+        let closings = self.update_redirects();
+        let report = |(pod, id)| {
+            let (counts, callers) = (self.kernel.connections.read(id).ok()?, self.callers.get(&id));
+            Some(connections::report(pod, counts, callers.map_or(&[], |it| it), &self.held.workloads, kernel::now()))
+        };
+        let connections = self.counted().filter_map(report).collect();
+        self.link
+            .publish_traffic(NodeTraffic { connections, closings: closings.as_ref().cloned().unwrap_or_default() });
+        closings.map(drop)
+    }
+
+    /// Writes the redirects, and returns the closings that they confirm.
+    fn update_redirects(&mut self) -> Result<Vec<(Arc<str>, u64)>, KernelError> {
+        let gateways = self.link.working_gateways();
+        let may_use = |namespace: &str, ip| gateways.get(&ip).is_some_and(|authority| authority.contains(namespace));
+        let plan = self.observed.plan_redirects(may_use, clock::now());
+        let salt = self.observed.secret.keyring.map(|keyring| keyring.salt()).unwrap_or_default();
+        let identity = |owner: Option<_>| owner.map_or(Identity::NONE, |owner| policy::identity(salt, &owner));
+        let wanted: BTreeMap<_, _> =
+            plan.redirects.into_iter().map(|(from, (to, pod))| (from, (to, identity(pod)))).collect();
+        self.kernel.redirects.set(&wanted).map(|()| plan.closings)
+    }
+
     fn follow_freezable(&self) {
         let Some(freezer) = &self.freezer else { return };
         let candidates = self.observed.local_pods().filter_map(|(pod, cgroup)| {
@@ -386,8 +441,10 @@ impl Agent {
         freezer.follow(candidates.collect());
     }
 
-    fn report_denials(&mut self) -> Result<(), KernelError> {
+    /// Reads the callers that were counted or denied, and reports the latter.
+    fn read_callers(&mut self) -> Result<(), KernelError> {
         self.kernel.print_log();
+        self.callers = self.kernel.connections.callers()?;
         let before = std::mem::replace(&mut self.denials, self.kernel.denials()?);
         for denial in denials::between(&before, &self.denials, &self.held.workloads) {
             self.link.deny(denial);
@@ -402,6 +459,7 @@ impl Agent {
             inputs if inputs.is_empty() => vec!["the kernel to accept the policy"],
             inputs => inputs,
         };
+        let (redirects, redirected) = self.kernel.redirects.counts();
         *self.status.lock() = AgentStatus {
             pending,
             counters: self.kernel.counters().unwrap_or_default(),
@@ -414,6 +472,8 @@ impl Agent {
             evicted: self.observed.evicted,
             awaited: self.observed.awaited(),
             refused: self.refused,
+            redirects,
+            redirected,
             key_generation: maps.keys.generation,
         };
     }

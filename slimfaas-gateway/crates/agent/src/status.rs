@@ -24,6 +24,8 @@ pub(crate) struct AgentStatus {
     /// Pods without a known cgroup.
     pub(crate) awaited: usize,
     pub(crate) refused: u64,
+    pub(crate) redirects: usize,
+    pub(crate) redirected: u64,
     pub(crate) key_generation: u32,
 }
 
@@ -61,6 +63,7 @@ fn metrics(shown: &AgentStatus) -> prometheus::Result<String> {
         ("tags_verified_total", "Accepted connections with a valid tag.", count(Counter::TagVerified)),
         ("tags_forged_total", "Accepted connections with a forged tag.", count(Counter::TagForged)),
         ("pods_evicted_total", "Pods dropped from the agent's full cache.", shown.evicted),
+        ("redirected_total", "Connections that the kernel sent to a gateway.", shown.redirected),
         ("refusals_total", "Updates that the kernel rejected.", shown.refused),
     ] {
         register_int_counter_with_registry!(name, help, registry)?.inc_by(value);
@@ -70,6 +73,7 @@ fn metrics(shown: &AgentStatus) -> prometheus::Result<String> {
         ("pods_awaited", "Pods without a known cgroup.", shown.awaited),
         ("known_workloads", "Workloads that the kernel knows.", shown.known),
         ("guarded_pods", "Guarded pods of this node.", shown.guards),
+        ("redirects", "Addresses of Services and pods that lead to a gateway.", shown.redirects),
         ("installations", "ServiceAccounts of gateways.", shown.installations),
         ("contested_workloads", "Workloads without an identity because of a collision.", shown.contested),
         ("key_generation", "Changes of the tag keys.", shown.key_generation as usize),

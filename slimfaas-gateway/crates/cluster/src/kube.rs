@@ -3,7 +3,7 @@
 //! `watches` watches the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
 //! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
 //! while the API server is unavailable, the last known state stays in use. `failure` explains failed starts.
-//! `port` chooses the port that receives calls, from a pod and its `services`.
+//! `port` chooses the port that receives calls, from a pod and its `services`, and `switches` lets these wake functions.
 
 mod autoscalers;
 mod events;
@@ -21,13 +21,16 @@ mod readiness;
 mod scale;
 mod services;
 mod serving;
+mod slice;
 mod store_record;
+mod switches;
 mod watches;
 mod worker;
 mod workload;
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,6 +57,7 @@ use self::jobs::KubeJobs;
 pub use self::own_pod::OwnPod;
 use self::pod::PodOwner;
 use self::rbac::MissingPermissions;
+use self::switches::SwitchInbox;
 use self::workload::Workload;
 
 /// The API server's UID of an object; never reused.
@@ -73,6 +77,8 @@ pub struct KubeOptions {
     pub peer_port: u16,
     /// The gateways create and share the peer key themselves.
     pub shares_key: bool,
+    /// Ports for the Services of functions; `None` if no Service may lead to the gateways.
+    pub service_ports: Option<RangeInclusive<u16>>,
 }
 
 /// The functions of the watched namespaces. No watch starts before [`KubeCluster::run`].
@@ -95,6 +101,7 @@ pub struct KubeCluster {
     peer_keys: watch::Sender<Arc<Keys>>,
     permissions: MissingPermissions,
     jobs: KubeJobs,
+    switches: SwitchInbox,
 }
 
 /// The Kubernetes client could not be configured.
@@ -130,6 +137,7 @@ impl KubeCluster {
             peer_keys: watch::Sender::default(),
             permissions: MissingPermissions::default(),
             jobs: KubeJobs::new(),
+            switches: SwitchInbox::default(),
             options,
         }))
     }

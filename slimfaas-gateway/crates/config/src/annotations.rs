@@ -21,7 +21,7 @@ use std::ops::RangeInclusive;
 
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{ApiDocumentPath, FunctionSpec, UpstreamProtocol};
-use slimfaas_model::visibility::{ALL_WORKLOADS, DirectAccess, Trust, Visibility};
+use slimfaas_model::visibility::{ALL_WORKLOADS, CallerSelector, DirectAccess, Trust, Visibility};
 
 pub use self::proxies::pod_trust;
 use crate::suggest;
@@ -32,6 +32,10 @@ const FUNCTION: &str = "SlimFaas/Function";
 pub const PORT: &str = "SlimFaas/Port";
 /// Annotation that names the protocol of that port.
 pub const APP_PROTOCOL: &str = "SlimFaas/AppProtocol";
+/// Annotation that lets a function's Services wake it.
+pub const WAKE_ON_SERVICE: &str = "SlimFaas/WakeOnService";
+/// Annotation of a Service without a selector, which names the function that it leads to.
+pub const SERVICE: &str = "SlimFaas/Service";
 
 /// Upper bound on replica counts. More replicas are most likely a typo, and would harm the whole cluster.
 const REPLICAS_MAX: u32 = 10_000;
@@ -340,10 +344,33 @@ const ANNOTATIONS: &[Annotation] = &[
     },
     Annotation {
         name: APP_PROTOCOL,
-        allowed: "`http1`, `h2c` (also written `kubernetes.io/h2c`)",
+        allowed: "`http1`, `h2c` (also written `kubernetes.io/h2c`), `tcp`",
         default: "the `appProtocol` of the function's Service, else `http1`",
-        doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in gRPC servers.",
-        read: |draft, from| draft.spec.protocol = draft.choice(from, PROTOCOLS, draft.last.protocol),
+        doc: "The function's protocol: HTTP/1.1, or cleartext HTTP/2 with prior knowledge, as in gRPC servers. \
+              `tcp` is any other protocol, such as TLS or that of a database: only the function's \
+              [Services](services.md#databases-and-tls) lead to it, and no route of the gateway.",
+        read: |draft, from| {
+            let last = (draft.last.protocol, draft.last.is_tcp);
+            (draft.spec.protocol, draft.spec.is_tcp) = draft.choice(from, PROTOCOLS, last);
+        },
+    },
+    Annotation {
+        name: WAKE_ON_SERVICE,
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "Connections to the function's own Services wake it, and go straight to its pods while it is awake \
+              ([services.md](services.md)).",
+        read: |draft, from| draft.spec.wakes_on_service = draft.choice(from, BOOLEANS, draft.last.wakes_on_service),
+    },
+    Annotation {
+        name: "SlimFaas/ExcludeDeploymentsFromWake",
+        allowed: "up to 16 comma-separated `name` or `name.namespace`",
+        default: "empty",
+        doc: "Workloads whose connections to the function's pods and Services neither wake it nor keep it awake.",
+        read: |draft, from| {
+            draft.spec.passive_callers =
+                lists::short_list(draft, from, "name or name.namespace", CallerSelector::parse_workload);
+        },
     },
     Annotation {
         name: "SlimFaas/CloseAfterRequestBody",
@@ -436,8 +463,13 @@ const TRUSTS: &[(&str, Trust)] = &[("Trusted", Trust::Trusted), ("Untrusted", Tr
 const TRUSTS_DOC: &str = "`Trusted`, `Untrusted`";
 const DIRECT_ACCESSES: &[(&str, DirectAccess)] =
     &[("ByVisibility", DirectAccess::ByVisibility), ("Open", DirectAccess::Open), ("Guarded", DirectAccess::Guarded)];
-const PROTOCOLS: &[(&str, UpstreamProtocol)] =
-    &[("http1", UpstreamProtocol::Http1), ("h2c", UpstreamProtocol::H2c), ("kubernetes.io/h2c", UpstreamProtocol::H2c)];
+/// The HTTP version, and whether the function speaks no HTTP.
+const PROTOCOLS: &[(&str, (UpstreamProtocol, bool))] = &[
+    ("http1", (UpstreamProtocol::Http1, false)),
+    ("h2c", (UpstreamProtocol::H2c, false)),
+    ("kubernetes.io/h2c", (UpstreamProtocol::H2c, false)),
+    ("tcp", (UpstreamProtocol::Http1, true)),
+];
 
 fn replicas_min(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     draft.spec.replicas_min = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_min);

@@ -16,6 +16,7 @@ pub mod suggest;
 pub mod url_template;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub struct Config {
     pub trusted_proxies: Vec<IpNetwork>,
     /// Addresses that result callbacks may connect to; `None` is [`CallbackNetworks::default_for`] the mode.
     pub callback_networks: Option<CallbackNetworks>,
+    /// Ports on which the gateway accepts connections for functions' Services; `None` disables that.
+    pub service_ports: Option<RangeInclusive<u16>>,
     /// Names of further headers that scope an idempotency key, in lower case.
     pub identity_headers: Vec<String>,
     /// Hides the names of private functions and jobs from external callers.

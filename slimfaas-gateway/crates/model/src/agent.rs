@@ -23,6 +23,32 @@ pub struct NodeReport {
     pub freezable: Vec<PodReport>,
     /// Connections that guards have dropped since the previous report.
     pub denials: Vec<Denial>,
+    /// The direct connections of all counted pods.
+    pub connections: Vec<PodConnections>,
+    /// The id of each EndpointSlice's closing whose redirects are in force on this node.
+    pub closings: Vec<u64>,
+    /// Number of working nodes that should have an agent, so that a gateway notices one that has never reported.
+    pub agents: u32,
+}
+
+/// The connections to a pod that bypass the gateways, without probes and scrapes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PodConnections {
+    /// Namespace of the pod.
+    pub namespace: String,
+    /// Name of the pod's function.
+    pub function: String,
+    /// Name of the pod.
+    pub pod: String,
+    /// Number of open connections.
+    pub open: u32,
+    /// A number that changes whenever a connection begins or ends; zero if none has.
+    pub version: u64,
+    /// Milliseconds since that last change.
+    pub idle_ms: u64,
+    /// The latest callers as `namespace/workload`, those with open connections first.
+    pub callers: Vec<String>,
 }
 
 /// The state of a pod's guard.

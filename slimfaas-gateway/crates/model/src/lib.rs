@@ -5,6 +5,7 @@
 //! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
 //! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
+//! - functions behind their own Services: [`service`], [`switch`];
 //! - networking: [`address`], [`host`], [`network`], [`peer`];
 //! - durable calls: [`call`], [`callback`], [`credentials`];
 //! - status and metrics: [`failure`], [`problem`], [`stats`].
@@ -35,8 +36,10 @@ pub mod problem;
 pub mod quantity;
 pub mod request;
 pub mod schedule;
+pub mod service;
 pub mod spec;
 pub mod stats;
+pub mod switch;
 pub mod trigger;
 pub mod visibility;
 pub mod zone;

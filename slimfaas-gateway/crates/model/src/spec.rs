@@ -61,6 +61,12 @@ pub struct FunctionSpec {
     pub metrics: PodMetrics,
     /// HTTP version that the pods speak.
     pub protocol: UpstreamProtocol,
+    /// The pods do not speak HTTP, so only their Services lead to them.
+    pub is_tcp: bool,
+    /// Connections to the function's Services wake it.
+    pub wakes_on_service: bool,
+    /// Callers whose connections neither wake the function nor keep it awake. An empty namespace is the function's.
+    pub passive_callers: Vec<CallerSelector>,
     /// HTTP/1.1 connections are not reused after a request with a body.
     pub closes_after_body: bool,
     /// Protocols besides WebSocket that clients may upgrade a connection to.
@@ -181,6 +187,11 @@ impl FunctionSpec {
         }
     }
 
+    /// Returns whether the gateway looks for an OpenAPI document.
+    pub fn has_api_document(&self) -> bool {
+        self.api_document != ApiDocumentPath::Nowhere && !self.is_tcp
+    }
+
     /// Returns whether the function scales by metrics.
     pub fn has_triggers(&self) -> bool {
         self.scale.as_ref().is_some_and(|scale| !scale.triggers.is_empty())
@@ -220,6 +231,9 @@ impl Default for FunctionSpec {
             scale: None,
             metrics: PodMetrics::default(),
             protocol: UpstreamProtocol::Http1,
+            is_tcp: false,
+            wakes_on_service: false,
+            passive_callers: Vec::new(),
             closes_after_body: false,
             upgrade_protocols: Vec::new(),
             api_document: ApiDocumentPath::Usual,

@@ -78,7 +78,7 @@ pub(crate) fn authorize(
             let may_call = |to: &&Arc<Function>| {
                 visibility::decide(visibility::of_path(&to.spec, &call.path), caller, &to.id, &to.spec).is_ok()
             };
-            let function = gateway.table.view().route(call.name).filter(may_call).cloned();
+            let function = crate::find(&gateway.table.view(), call.name, false).filter(may_call).cloned();
             let function = function.ok_or_else(|| rejected("there is no such function"))?;
             let inner = &target.as_str()[call.path_offset..];
             let target = if inner.starts_with('/') { inner.to_owned() } else { format!("/{inner}") };

@@ -10,6 +10,7 @@ use std::task::Waker;
 use http::{HeaderMap, HeaderValue, request};
 use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
 use slimfaas_model::caller::{Access, Caller};
+use slimfaas_model::function::FunctionId;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::visibility::Trust;
 use slimfaas_runtime::clock::{self, Tick};
@@ -27,6 +28,7 @@ use crate::admission::Admitted;
 use crate::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
 use crate::port_guard::PortGuard;
 use crate::rejection::Rejection;
+use crate::service::ServiceClient;
 use crate::streams::{Stream, Streams};
 use crate::timeouts::ConnectionActivity;
 
@@ -43,6 +45,8 @@ pub(crate) struct Connection {
     kernel: Option<NameDigest>,
     /// The kernel has authenticated the client as a node agent.
     pub(crate) is_agent: bool,
+    /// The client of a Service, if the connection was accepted on the port of one.
+    pub(crate) service: Option<Box<ServiceClient>>,
     /// The caller identified by address, used if the kernel has no answer.
     by_address: OnceCell<Caller>,
     /// The counters that the last request used.
@@ -81,6 +85,7 @@ impl Connection {
             peer_header,
             kernel: reply.as_ref().and_then(|reply| kernel_identity(core, reply, peer.ip())),
             is_agent: reply.as_ref().and_then(authenticated).is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
+            service: None,
             by_address: OnceCell::new(),
             counted: RefCell::default(),
             activity,
@@ -90,6 +95,18 @@ impl Connection {
             streams: Streams::default(),
             upload_waker: Cell::default(),
         }
+    }
+
+    /// Dedicates the connection to the function of a Service. Returns false if the client may not connect to it.
+    pub(crate) fn bind_to_service(&mut self, stream: &TcpStream, function: &FunctionId) -> bool {
+        let reply = kernel_caller(stream).ok().flatten().filter(|_| self.kernel.is_some());
+        self.service = ServiceClient::of(self, reply.as_ref().and_then(authenticated), function).map(Box::new);
+        self.service.is_some()
+    }
+
+    /// Returns the function of the Service that has sent this connection.
+    pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
+        self.core.gateway.table.view().function(&self.service.as_ref()?.function).cloned()
     }
 
     /// Returns the guard of the port on which the connection was accepted, if it has one.
@@ -104,6 +121,7 @@ impl Connection {
         gateway.fast_path
             && !gateway.pages.checks_all()
             && self.guard().is_none()
+            && self.service.is_none()
             && !self.admitted.holding().is_reserve()
             && !gateway.admission.is_nearly_full()
     }

@@ -10,7 +10,8 @@
 //! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
 //!    Both send through `exchange`, which reads whole responses and follows a `redirect` within the function.
 //!    [`callback`] authorizes and sends result callbacks.
-//! 5. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
+//! 5. [`service`] accepts the connections that the Services of sleeping functions send to the gateway.
+//! 6. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
 //!
 //! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -43,6 +44,7 @@ pub mod request_body;
 mod respond;
 mod retry;
 pub mod router;
+pub mod service;
 pub mod slot;
 pub mod stats;
 mod streams;
@@ -59,7 +61,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request};
 use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
 use slimfaas_model::callback::CallbackNetworks;
@@ -158,6 +160,9 @@ pub(crate) struct Core {
 const CONNECT_ATTEMPTS_MAX: u32 = 10;
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Time for the response to a call that came by a Service. A direct call has no timeout.
+const UNTIMED: Duration = Duration::from_hours(24);
+
 /// Pause between further connection attempts while a Service does not route to its ready pods yet.
 const SERVICE_PAUSE: Duration = Duration::from_millis(500);
 
@@ -180,10 +185,12 @@ pub(crate) async fn serve_request(
         let parent = head.headers.get(TRACEPARENT);
         RequestOutcome::begin(&connection, &head.method, !is_http1, || target.path(), parent)
     };
-    let host = match check_host(gateway, &head) {
+    let host = match (&connection.service, check_host(gateway, &head)) {
+        (_, Err(rejection)) => return outcome.reject(rejection),
+        // A Service's port is like a host of its function.
+        (Some(service), Ok(_)) => Some(service.function.name.to_string()),
         // A guarded port has the same routes for all hosts.
-        Ok(host) => host.filter(|_| guard.is_none()),
-        Err(rejection) => return outcome.reject(rejection),
+        (None, Ok(host)) => host.filter(|_| guard.is_none()),
     };
     let mut route = router::route(&head.method, host.as_deref(), &target).and_then(|to| callback::confine(&head, to));
     if let Some(guard) = guard {
@@ -235,20 +242,25 @@ pub(crate) async fn serve_request(
     if let Some(guard) = guard {
         guard.protect(target.path(), response.headers_mut());
     }
-    if is_http1 && must_close(&connection, &response) {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
+    announce_close(&connection, &mut response, is_http1);
     if let Some(stream) = stream {
         response.body_mut().offer_on(stream);
     }
     response
 }
 
-/// Returns whether an HTTP/1.1 response must announce the end of its connection.
-fn must_close(connection: &Connection, response: &Response<Body>) -> bool {
+/// Tells the client if its connection ends with this response.
+fn announce_close(connection: &Connection, response: &mut Response<Body>, is_http1: bool) {
+    // The client's next connection to the Service goes straight to a pod.
+    let is_detour =
+        connection.service.is_some() && connection.service_function().is_some_and(|it| it.services.is_direct());
     // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
     let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
-    (is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS
+    if !is_http1 {
+        connection.service.iter().filter(|_| is_detour).for_each(|service| service.goaway.notify_one());
+    } else if (is_detour || is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
 }
 
 /// Checks the host and origin of a request, and returns its host name if that belongs to functions.
@@ -276,10 +288,12 @@ async fn serve_call(
 ) -> Response<Body> {
     let gateway = &*connection.core.gateway;
     let user_agent = || head.headers.get(header::USER_AGENT).map(HeaderValue::as_bytes);
-    let is_passive = no_wake::applies(&function.spec.web, &head.method, || call.path.clone(), user_agent);
+    let is_excluded = connection.service.as_ref().is_some_and(|service| service.is_passive(&head));
+    let is_passive =
+        is_excluded || no_wake::applies(&function.spec.web, &head.method, || call.path.clone(), user_agent);
     if is_passive {
         outcome.set_passive(&function);
-        if let Some(answer) = no_wake::answer(&function) {
+        if let Some(answer) = no_wake::answer(&function, is_excluded) {
             return outcome.answer_or_reject(answer);
         }
     } else {
@@ -313,7 +327,7 @@ async fn serve_call(
     let kind = if is_passive { SlotUse::Passive } else { SlotUse::Synchronous };
     let placement = Placement { kind, affinity: session.as_ref().map(|session| session.affinity) };
     let mut outbound = Outbound::new(head, RequestBody::new(body, limits));
-    outbound.host = mount.preserved_host().cloned();
+    (outbound.host, outbound.is_untimed) = (mount.preserved_host().cloned(), connection.service.is_some());
     let (core, now, trace, called) =
         (&connection.core, Tick::of(outcome.started), &mut outcome.trace, Arc::clone(&function));
     let forwarded = match client {
@@ -331,18 +345,14 @@ async fn serve_call(
             if let Some(session) = session {
                 session.bind(&function, slot.endpoint.tag, headers);
             }
-            let timing = server_timing(cold_start.or(first_start).as_deref(), was_frozen, outcome.started);
-            if let Some(timing) = timing.and_then(|timing| HeaderValue::try_from(timing).ok()) {
-                // Appended: the function may have sent a value of its own.
-                headers.append(HeaderName::from_static("server-timing"), timing);
-            }
+            append_server_timing(headers, cold_start.or(first_start).as_deref(), was_frozen, outcome.started);
             respond::relay(response, slot, outcome)
         }
         Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
         Err(ForwardFailure::Unsent(_)) => {
             // The function may have gone to sleep meanwhile.
-            let view = gateway.table.view();
-            let answer = view.function(&function.id).filter(|_| is_passive).and_then(|now| no_wake::answer(now));
+            let now = gateway.table.view().function(&function.id).filter(|_| is_passive).cloned();
+            let answer = now.and_then(|now| no_wake::answer(&now, is_excluded));
             outcome.answer_or_reject(answer.unwrap_or(Err(Rejection::ConnectFailed)))
         }
         Err(ForwardFailure::ClientGone) => outcome.abandon(),
@@ -371,15 +381,23 @@ fn check_call(
     Ok(BodyLimits { bytes_per_second, ..body_limits(limits) })
 }
 
+/// Adds `Server-Timing` to that of the function, if it has any.
+fn append_server_timing(headers: &mut HeaderMap, cold_start: Option<&ColdStart>, was_frozen: bool, started: Instant) {
+    if let Some(timing) = server_timing(cold_start, was_frozen, started).and_then(|it| HeaderValue::try_from(it).ok()) {
+        headers.append(HeaderName::from_static("server-timing"), timing);
+    }
+}
+
 /// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.
 fn server_timing(cold_start: Option<&ColdStart>, was_frozen: bool, started: Instant) -> Option<String> {
     let frozen = || format!("frozen;dur={:.3}", started.elapsed().as_secs_f64() * 1000.0);
     cold_start.map(ColdStart::server_timing).or_else(|| was_frozen.then(frozen))
 }
 
-/// Finds the function that [`FunctionCall::name`] names.
+/// Finds the function that [`FunctionCall::name`] names. A database must not get HTTP requests, parts of which it may
+/// take for commands.
 fn find<'v>(view: &'v View, name: &str, is_by_host: bool) -> Option<&'v Arc<Function>> {
-    if is_by_host { view.route_host(name) } else { view.route(name) }
+    (if is_by_host { view.route_host(name) } else { view.route(name) }).filter(|function| !function.spec.is_tcp)
 }
 
 /// Finds the function and checks that the caller may call this path.
@@ -388,8 +406,12 @@ async fn admit(
     call: &FunctionCall<'_>,
     head: &request::Parts,
 ) -> Result<Arc<Function>, Rejection> {
-    let function = find(&connection.core.gateway.table.view(), call.name, call.is_by_host).cloned();
+    let function = match &connection.service {
+        Some(_) => connection.service_function().filter(|it| !it.spec.is_tcp).inspect(|it| service::count(it)),
+        None => find(&connection.core.gateway.table.view(), call.name, call.is_by_host).cloned(),
+    };
     let visibility = match &function {
+        Some(_) if connection.service.as_ref().is_some_and(|service| service.is_admitted) => Visibility::Public,
         Some(function) => visibility::of_path(&function.spec, &call.path),
         None => Visibility::Private,
     };
@@ -440,7 +462,7 @@ async fn forward<R: Offer>(
         cold_start = ready.cold_start.or(cold_start);
         let slot = placement.acquire(gateway, &function, now, attempts > 0, limits.slot_timeout).await?;
         if let Some(slot) = slot {
-            let timeout = function.spec.sync_calls.http_timeout;
+            let timeout = if request.is_untimed() { UNTIMED } else { function.spec.sync_calls.http_timeout };
             let was_frozen =
                 function.spec.freeze_for.is_some() && function.live.freezing.is_frozen(&slot.endpoint.pod, now);
             trace::begin_attempt(trace, &slot, &mut request);

@@ -15,6 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use slimfaas_config::Limits;
+use slimfaas_model::function::FunctionId;
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net::{TcpListener, TcpStream};
@@ -29,6 +30,7 @@ use crate::deliver::{self, Deliveries};
 use crate::fast_path::HttpDate;
 use crate::h2_limits::LimitedHttp2;
 use crate::io::ReadBuffers;
+use crate::service::{self, ServicePorts};
 use crate::timeouts::{ClientStream, ClientTimeouts, ConnectionActivity, ResponseRate, TooSlow};
 
 /// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
@@ -46,6 +48,9 @@ const H2_SEND_BYTES: usize = 16 * 1024;
 const H2_PING_INTERVAL: Duration = Duration::from_secs(60);
 const H2_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// hyper's servers for connections with wide and with narrow HTTP/2 windows.
+pub(crate) type Servers = [Rc<auto::Builder<StreamExecutor>>; 2];
+
 /// Runs one core until drained; call it on a thread of its own. It keeps at most `idle_upstream_max` unused connections
 /// to functions.
 ///
@@ -54,6 +59,7 @@ const H2_PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Fails if the runtime cannot be created, a listener cannot be registered, or an accept loop panics.
 pub fn run(
     listeners: Vec<std::net::TcpListener>,
+    service_ports: ServicePorts,
     gateway: Arc<Gateway>,
     idle_upstream_max: usize,
     deliveries: Deliveries,
@@ -71,8 +77,9 @@ pub fn run(
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let listener = TcpListener::from_std(listener)?;
-            accepting.spawn_local(accept(listener, Rc::clone(&core), servers.clone(), drain.clone()));
+            accepting.spawn_local(accept(listener, None, Rc::clone(&core), servers.clone(), drain.clone()));
         }
+        accepting.spawn_local(service::listen(service_ports, Rc::clone(&core), servers, drain.clone()));
         accepting.spawn_local(deliver::run(Rc::clone(&core), deliveries, drain.clone()));
         let mut end = drain.clone();
         drop(drain);
@@ -140,10 +147,12 @@ fn server(limits: &Limits, narrower: u32, streams: StreamExecutor) -> auto::Buil
     builder
 }
 
-async fn accept(
+/// Accepts connections until the drain; on the port of a `service`, all are for that function.
+pub(crate) async fn accept(
     listener: TcpListener,
+    service: Option<FunctionId>,
     core: Rc<Core>,
-    [wide, narrow]: [Rc<auto::Builder<StreamExecutor>>; 2],
+    [wide, narrow]: Servers,
     mut drain: drain::Watch,
 ) {
     // Only the local mode identifies callers by the exact address that they connect to, which takes a system call.
@@ -159,7 +168,10 @@ async fn accept(
                 let Some(local) = listening.or_else(|| stream.local_addr().ok()) else { continue };
                 let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
                 let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else { continue };
-                let connection = Connection::new(&core, &stream, peer, local, drain.clone(), activity, admitted);
+                let mut connection = Connection::new(&core, &stream, peer, local, drain.clone(), activity, admitted);
+                if service.as_ref().is_some_and(|function| !connection.bind_to_service(&stream, function)) {
+                    continue;
+                }
                 let server = Rc::clone(if connection.has_wide_windows() { &wide } else { &narrow });
                 spawn_connection(stream, Rc::new(connection), server, drain.clone());
             }
@@ -192,6 +204,11 @@ async fn serve_connection(
 ) {
     let gateway = Arc::clone(&connection.core.gateway);
     let _open = gateway.stats.connection();
+    if let Some(service) = &connection.service
+        && let Some(function) = connection.service_function().filter(|function| function.spec.is_tcp)
+    {
+        return Box::pin(service::relay(stream, &connection, service, function)).await;
+    }
     let limits = client_timeouts(&gateway.limits);
     let io = ClientStream::new(stream, &connection.activity, limits.response);
     let io = if connection.allows_fast_path() {
@@ -257,6 +274,7 @@ async fn supervise<F: Future>(
                 biased; // either
                 too_slow = watch(connection, limits) => Some(too_slow),
                 () = drain.signaled() => None,
+                () = goaway(connection) => None,
             }
         };
         let mut events = FuturesUnordered::from_iter([event]);
@@ -278,6 +296,14 @@ async fn supervise<F: Future>(
         ended = serving => Some(ended),
         _too_slow = watch(connection, limits) => None,
         () = drain.forced() => None,
+    }
+}
+
+/// Resolves when the client of a Service should reconnect.
+async fn goaway(connection: &Connection) {
+    match &connection.service {
+        Some(service) => service.goaway.notified().await,
+        None => std::future::pending().await,
     }
 }
 

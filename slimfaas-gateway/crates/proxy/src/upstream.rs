@@ -40,6 +40,11 @@ pub(crate) trait Offer: Sized {
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue);
 
+    /// Returns whether the function's `HttpTimeout` does not apply.
+    fn is_untimed(&self) -> bool {
+        false
+    }
+
     /// Sends the request and waits for the head of the response.
     async fn send(self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<Self::Response, ForwardFailure<Self>>;
 
@@ -56,6 +61,8 @@ pub(crate) struct Outbound {
     is_redirected: bool,
     /// The host to ask for; `None` asks for the endpoint's address.
     pub(crate) host: Option<HeaderValue>,
+    /// See [`Offer::is_untimed`].
+    pub(crate) is_untimed: bool,
 }
 
 /// The reason why a request got no response.
@@ -129,6 +136,10 @@ impl Offer for Box<Outbound> {
 
     fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
         self.head.headers.insert(name, value);
+    }
+
+    fn is_untimed(&self) -> bool {
+        self.is_untimed
     }
 
     async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
@@ -259,7 +270,7 @@ fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
 impl Outbound {
     /// Creates a request, boxed because it is moved through several futures that would each reserve space for it.
     pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
-        Box::new(Self { head, body, inner: None, is_redirected: false, host: None })
+        Box::new(Self { head, body, inner: None, is_redirected: false, host: None, is_untimed: false })
     }
 
     /// Asks for the host that the caller of a queued request or an event has named.

@@ -36,6 +36,10 @@ pub(crate) struct ScaleInput<'a> {
     pub waiting: u32,
     /// Requests being answered.
     pub in_flight: u32,
+    /// Connections that bypass the gateways are open, or may be.
+    pub is_connected: bool,
+    /// Without a replica, connections to the function's Services could be lost.
+    pub must_stay_up: bool,
     /// Time since the last call; `None` if there was none.
     pub since_call: Option<Duration>,
     /// Time since the gateway first saw the function.
@@ -140,6 +144,10 @@ pub enum Reason {
     WaitingRequests,
     /// Requests are being answered.
     Busy,
+    /// Connections that bypass the gateways are open.
+    DirectConnections,
+    /// The function is not needed, but its Services could not be switched to the gateways safely.
+    ServiceObstacle,
     /// The function was called within its inactivity timeout.
     Call,
     /// A scheduled wake-up occurred within the inactivity timeout.
@@ -183,6 +191,8 @@ impl Reason {
         match self {
             Self::WaitingRequests => "waiting_requests",
             Self::Busy => "busy",
+            Self::DirectConnections => "direct_connections",
+            Self::ServiceObstacle => "service_obstacle",
             Self::Call => "call",
             Self::Schedule => "schedule",
             Self::DependentWaiting(_) => "dependent_waiting",
@@ -252,11 +262,14 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
     };
     let kept = reading.grace.map_or(0, |grace| grace.replicas.min(requested));
     let (wanted, reason) = if wanted < kept { (kept, Reason::RecentStart) } else { (wanted, reason) };
+    let stays_up = reading.must_stay_up && wanted == 0;
+    let (wanted, reason) = if stays_up { (1, Reason::ServiceObstacle) } else { (wanted, reason) };
     let grace = reading.grace.map(|grace| grace.left);
     let may_freeze = reading.may_freeze(&reason);
     let (needed_for, frozen_for) =
         if reason == Reason::Frozen { (None, lasts) } else { (lasts.and(lasts.max(grace)), None) };
     let awaits_call = (!needed && (wanted < floor || may_freeze == MayFreeze::Yes || reason == Reason::RecentStart))
+        || stays_up
         || reason == Reason::ExpectedCall
         || reading.demand.is_some_and(|demand| demand.next.is_none());
     let by_demand = reading.demand.and_then(|demand| demand.next);
@@ -301,7 +314,7 @@ fn unless_blocked(reading: &ScaleInput<'_>, decision: Decision) -> Decision {
 
 /// Returns the function's own activity, which keeps its dependencies awake.
 pub(crate) fn own(reading: &ScaleInput<'_>) -> OwnActivity {
-    let busy = reading.waiting > 0 || reading.in_flight > 0;
+    let busy = reading.waiting > 0 || reading.in_flight > 0 || reading.is_connected;
     let since_used = reading.uses().filter_map(|(age, _)| age).min();
     let is_expected = matches!(reading.expected, Some(ExpectedCall::Now(_)));
     let is_wanted = reading.triggers.is_some_and(|wanted| wanted > reading.replicas_min());
@@ -384,12 +397,15 @@ impl ScaleInput<'_> {
         if self.in_flight > 0 {
             return Some(Reason::Busy);
         }
+        if self.is_connected {
+            return Some(Reason::DirectConnections);
+        }
         self.dependents.waiting.clone().map(Reason::DependentWaiting)
     }
 
     fn may_freeze(&self, reason: &Reason) -> MayFreeze {
         match reason {
-            Reason::Frozen | Reason::ReplicasMin if self.can_freeze() => MayFreeze::Yes,
+            Reason::Frozen | Reason::ReplicasMin | Reason::ServiceObstacle if self.can_freeze() => MayFreeze::Yes,
             Reason::FoundRunning | Reason::NeverCalled if self.can_freeze() => MayFreeze::Keep,
             _ => MayFreeze::No,
         }

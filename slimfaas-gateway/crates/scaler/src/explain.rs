@@ -10,6 +10,7 @@ use std::time::Duration;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::service::DirectConnections;
 use slimfaas_model::spec::FunctionSpec;
 
 use crate::decide::{Decision, Reason, ReplicaConflict};
@@ -113,6 +114,10 @@ pub struct ExplainInput<'a> {
     pub frozen: Option<FrozenPods>,
     /// Requests that replicas are serving.
     pub in_flight: u32,
+    /// Connections that bypass the gateways.
+    pub direct: DirectConnections,
+    /// The reason why the function's Services do not allow it to sleep.
+    pub service_obstacle: Option<&'a str>,
     /// Requests that wait for a replica or a slot.
     pub waiting: u32,
     /// State of the function's queue.
@@ -267,6 +272,23 @@ impl ExplainInput<'_> {
             return format!("Busy: {} in flight{waiting}.", requests(self.in_flight.into()));
         }
         let Some((decision, age)) = self.decision else { return "Up. This gateway does not scale it.".to_owned() };
+        if self.direct.is_unknown {
+            return "Up because it had direct connections, and the agent of its node has stopped reporting.".to_owned();
+        }
+        if let open @ 1.. = self.direct.open {
+            let from = if self.direct.callers.is_empty() { "" } else { ", from " };
+            return format!(
+                "In use: {open} direct connection{} open{from}{}.",
+                plural(open.into()),
+                self.direct.callers.join(", ")
+            );
+        }
+        if let (Reason::ServiceObstacle, Some(obstacle)) = (&decision.reason, self.service_obstacle) {
+            return format!(
+                "Not in use, but stays up, since callers of its Services could be refused: {}",
+                sentence(obstacle)
+            );
+        }
         if decision.may_freeze == MayFreeze::Yes {
             return "Not in use. Its pods are frozen as soon as they are quiet.".to_owned();
         }
@@ -286,7 +308,7 @@ impl ExplainInput<'_> {
         let mut text = match &decision.reason {
             // A later call replaces the reason, since it would be the next one's.
             _ if self.last_call.is_some_and(|call| call.age <= age) => self.called(),
-            Reason::WaitingRequests | Reason::Busy | Reason::Call => self.called(),
+            Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => self.called(),
             Reason::Schedule => "Up because its schedule woke it.".to_owned(),
             Reason::DependentWaiting(function) => return format!("Up because {function} depends on it and is in use."),
             Reason::DependentCalled(function) => format!("Up because {function} depends on it and was called."),
@@ -352,7 +374,11 @@ impl ExplainInput<'_> {
         }
         let needed_for = decision.needed_for?;
         // Calls to a function that is up cause no decision, and prolong the last one.
-        let since_call = if self.in_flight > 0 { Some(Duration::ZERO) } else { self.last_call.map(|call| call.age) };
+        let since_call = if self.in_flight > 0 || self.direct.is_in_use() {
+            Some(Duration::ZERO)
+        } else {
+            self.last_call.map(|call| call.age)
+        };
         let by_call = since_call.and_then(|since| decision.idle_timeout.checked_sub(since));
         Some(needed_for.saturating_sub(age).max(by_call.unwrap_or_default()))
     }
@@ -404,6 +430,8 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
     match reason {
         Reason::WaitingRequests => "a request waits for it".to_owned(),
         Reason::Busy => "it has requests in flight".to_owned(),
+        Reason::DirectConnections => "it has direct connections".to_owned(),
+        Reason::ServiceObstacle => "its Services cannot be switched to the gateway".to_owned(),
         Reason::Call => "it was called".to_owned(),
         Reason::Schedule => "its schedule wakes it".to_owned(),
         Reason::DependentWaiting(function) => format!("{function} depends on it and is needed"),

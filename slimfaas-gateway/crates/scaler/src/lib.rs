@@ -251,6 +251,7 @@ impl Scaler {
                 if let Some((wanted, _)) = decision.demand {
                     function.live.wanted.store(wanted, Ordering::Relaxed);
                 }
+                function.live.is_needed.store(decision.replicas > 0, Ordering::Relaxed);
                 function.live.freezing.allow(decision.may_freeze);
                 let next = decision.next.and_then(|after| now.checked_add(after));
                 self.log_blocked(&function.id, decision, now);

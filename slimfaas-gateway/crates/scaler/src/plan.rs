@@ -360,6 +360,8 @@ impl TrackedFunctions {
             replicas_ready: function.replicas_ready(),
             waiting: function.live.waiting().saturating_add(function.live.queued()),
             in_flight: function.live.in_flight(),
+            is_connected: function.live.direct.read(&function.pods, tick).is_in_use(),
+            must_stay_up: function.services.needs_replica(function.replicas_requested),
             since_call: (last_call != Tick::NEVER).then(|| last_call.until(tick)),
             since_seen: first_seen.until(tick),
             since_any_call: if function.spec.wakes_with_any { self.since_any_call(tick) } else { None },

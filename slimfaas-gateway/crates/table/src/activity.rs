@@ -13,6 +13,7 @@ use slimfaas_runtime::metrics::BoundHistogram;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::direct::DirectTraffic;
 use crate::edges::Callers;
 use crate::freezing::Freezing;
 use crate::permits::{PermitLedger, Permits};
@@ -97,6 +98,10 @@ pub struct Live {
     pub last_start: LastStart,
     /// Freezing decision and freezer states of the pods.
     pub freezing: Freezing,
+    /// Traffic that does not use the gateway's routes.
+    pub direct: DirectTraffic,
+    /// The last decision was for at least one replica; only the scaler changes it.
+    pub is_needed: AtomicBool,
     /// State of the pods' guards, and denied callers.
     pub protection: Mutex<Protection>,
     /// Request counts by caller.

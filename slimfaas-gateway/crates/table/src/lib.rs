@@ -7,7 +7,7 @@
 //!
 //! - [`view`] and [`pod`]: the immutable state that readers see, and `hosts`, which assigns host names in it;
 //! - [`activity`], [`edges`] and [`start`]: the counters that outlive views;
-//! - [`agents`] and [`protection`]: the reports of node agents, and denied callers;
+//! - [`agents`], [`direct`] and [`protection`]: the reports of node agents, and denied callers;
 //! - [`permits`] and [`deliveries`]: concurrency limits;
 //! - [`cluster`] and [`wake`]: the traits that orchestrators and the scaler implement;
 //! - [`probe`]: readiness and health probes.
@@ -17,6 +17,7 @@ pub mod activity;
 pub mod agents;
 pub mod cluster;
 pub mod deliveries;
+pub mod direct;
 pub mod edges;
 mod freezing;
 mod hosts;
@@ -47,6 +48,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_runtime::clock::{self, Instant, Tick};
 use tokio::sync::{Notify, watch};
@@ -117,6 +119,8 @@ pub trait IdentityIndex: Send + Sync + 'static {
 pub struct Table {
     /// The node agents that report on the functions' pods.
     pub agents: NodeAgents,
+    /// The function of each port to which Services send connections. The cluster writes it, and the cores listen.
+    pub service_ports: watch::Sender<BTreeMap<u16, FunctionId>>,
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
     /// Number of changes so far.
@@ -148,6 +152,7 @@ struct Entry {
     endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
     /// See [`Table::hold_requests`].
     holds_requests: bool,
+    services: Arc<FunctionServices>,
     /// The names of `SlimFaas/Hosts` that the function did not get.
     host_problems: Vec<Problem>,
 }
@@ -163,6 +168,7 @@ impl Table {
         let (functions, changed, pairs, claimants) = Default::default();
         Arc::new(Self {
             agents: NodeAgents::default(),
+            service_ports: watch::Sender::default(),
             entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole(), claimants }),
             view: ArcSwap::from_pointee(View::new(own_namespace, host_rules)),
             generation: watch::Sender::new(0),
@@ -288,8 +294,8 @@ impl Table {
                 btree_map::Entry::Vacant(vacant) => {
                     affects_hosts = true;
                     let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
-                    let (endpoints, host_problems) = Default::default();
-                    vacant.insert(Entry { report, live, endpoints, holds_requests: false, host_problems })
+                    let (endpoints, services, host_problems) = Default::default();
+                    vacant.insert(Entry { report, live, endpoints, holds_requests: false, services, host_problems })
                 }
             };
             if !entry.report.spec.web.hosts.is_empty() {
@@ -309,9 +315,21 @@ impl Table {
 
     /// Sets whether the requests of a function wait even if it has endpoints, because a dependency is not ready.
     pub fn hold_requests(&self, id: &FunctionId, holds: bool) {
+        self.amend(id, |entry| std::mem::replace(&mut entry.holds_requests, holds) != holds);
+    }
+
+    /// Sets the state of a function's Services.
+    pub fn set_services(&self, id: &FunctionId, services: FunctionServices) {
+        self.amend(id, |entry| *std::mem::replace(&mut entry.services, Arc::new(services)) != *entry.services);
+    }
+
+    /// Changes a function's entry, and publishes it if `change` returns true.
+    fn amend(&self, id: &FunctionId, change: impl FnOnce(&mut Entry) -> bool) {
         let entries = &mut *self.entries.lock();
-        let Some(entry) = entries.functions.get_mut(id).filter(|entry| entry.holds_requests != holds) else { return };
-        entry.holds_requests = holds;
+        let Some(entry) = entries.functions.get_mut(id) else { return };
+        if !change(entry) {
+            return;
+        }
         let mut retired = Vec::new();
         let function = Arc::new(entry.build_function(&mut retired));
         self.publish(entries, vec![function], retired, &[], false);
@@ -436,15 +454,19 @@ impl Entry {
             id: self.report.id.clone(),
             kind: self.report.kind,
             spec: Arc::clone(&self.report.spec),
-            problems: match &self.host_problems[..] {
-                [] => Arc::clone(&self.report.problems),
-                refused => self.report.problems.iter().chain(refused).cloned().collect(),
+            problems: match (&self.host_problems[..], &self.services.problem) {
+                ([], None) => Arc::clone(&self.report.problems),
+                (refused, unusable) => {
+                    let unusable = unusable.iter().map(|message| Problem::new("SlimFaas/WakeOnService", message));
+                    self.report.problems.iter().chain(refused).cloned().chain(unusable).collect()
+                }
             },
+            services: Arc::clone(&self.services),
             image: self.report.image.clone(),
             replicas_requested: self.report.replicas_requested,
             autoscaler: self.report.autoscaler.clone(),
             pods: self.report.pods.clone(),
-            is_serving: !ready.is_empty() && !self.holds_requests,
+            is_serving: !ready.is_empty() && !self.holds_requests && !self.services.holds_requests,
             endpoints: ready.into(),
             live: Arc::clone(&self.live),
         }

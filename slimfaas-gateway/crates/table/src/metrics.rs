@@ -4,12 +4,14 @@
 //! number and not that of all functions.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use slimfaas_model::switch::ClosingOutcome;
 use slimfaas_model::trigger::TriggerStatus;
 use slimfaas_runtime::metrics::{Instruments, KeyValue, Measurement, Reader, Series, function_labels};
 
 use crate::Table;
+use crate::direct::DirectTraffic;
 use crate::view::Function;
 
 /// Declares the metrics of calls, replicas and scaling triggers.
@@ -104,6 +106,41 @@ pub fn register_identity(instruments: &Instruments, table: &Arc<Table>) {
         "1 while node agents are installed, but the guard of a function's pod is missing or unconfirmed.",
         each(|function| function.live.protection.lock().is_unprotected().then_some(true)),
     );
+    (instruments.per_workload().observe(Arc::clone(table)))
+        .amount(
+            "slimfaas_service_connections",
+            "Open connections to the function's pods that bypass the gateways, without probes and scrapes.",
+            each(|function| function.live.direct.last_use().map(|_| function.direct_connections().open)),
+        )
+        .counter(
+            "slimfaas_service_calls_total",
+            "Requests and TCP connections that a Service sent to this gateway.",
+            by_label("how", |it| vec![("held", &it.held), ("passed", &it.passed)]),
+        )
+        .counter(
+            "slimfaas_service_switches_total",
+            "Attempts to switch the function's Services to the gateways before a scale-down.",
+            by_label("outcome", |it| {
+                ClosingOutcome::ALL.map(ClosingOutcome::as_str).into_iter().zip(&it.closings).collect()
+            }),
+        );
+}
+
+/// Reports the counters of each function's direct traffic that are not zero, by their value of `label`.
+fn by_label(
+    label: &'static str,
+    read: fn(&DirectTraffic) -> Vec<(&'static str, &AtomicU64)>,
+) -> impl Reader<Arc<Table>> {
+    move |table: &Arc<Table>, series: &Series<'_>| {
+        for function in table.view().iter().filter(|function| !function.services.all.is_empty()) {
+            let counts =
+                read(&function.live.direct).into_iter().map(|(value, count)| (value, count.load(Ordering::Relaxed)));
+            for (value, count) in counts.filter(|(_, count)| *count > 0) {
+                let [name, namespace] = function_labels(&function.id);
+                series.observe(&[name, namespace, KeyValue::new(label, value)], count);
+            }
+        }
+    }
 }
 
 /// Reports a series for each function that has a value.

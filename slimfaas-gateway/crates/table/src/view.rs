@@ -14,6 +14,7 @@ use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_runtime::clock::{self, Tick};
 
@@ -179,7 +180,9 @@ pub struct Function {
     pub pods: Vec<Pod>,
     /// Endpoints of the ready pods.
     pub endpoints: Arc<[Arc<Endpoint>]>,
-    /// Requests may be sent: there is an endpoint, and no dependency to wait for.
+    /// The Services that can wake the function.
+    pub services: Arc<FunctionServices>,
+    /// Requests may be sent: there is an endpoint, and neither a dependency nor a closing to wait for.
     pub is_serving: bool,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
@@ -189,6 +192,11 @@ impl Function {
     /// Returns the number of replicas that can serve requests.
     pub fn replicas_ready(&self) -> u32 {
         u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Summarizes the connections to the pods that bypass the gateways.
+    pub fn direct_connections(&self) -> DirectConnections {
+        self.live.direct.read(&self.pods, Tick::of(clock::now()))
     }
 
     /// Summarizes the current freezer states of the pods.

@@ -10,6 +10,7 @@ use serde::{Serialize, Serializer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::schedule::Schedule;
+use slimfaas_model::service::ServiceStatus;
 use slimfaas_model::spec::{
     CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior, ScaleSpec, ScheduledCall,
 };
@@ -325,6 +326,8 @@ pub(super) struct FunctionObject<'a> {
     queue: Option<&'a QueueRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     durable: Option<DurableObject>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    services: &'a [ServiceStatus],
     problems: Vec<&'a Problem>,
 }
 
@@ -360,6 +363,7 @@ impl<'a> FunctionObject<'a> {
             steps: shown::last_hour(&row.steps, row.now),
             image: function.image.as_deref(),
             queue: row.queue.as_ref(),
+            services: &function.services.all,
             problems: function.problems.iter().chain(&row.unmet).collect(),
             ..Self::public(row).with_spec(spec)
         }

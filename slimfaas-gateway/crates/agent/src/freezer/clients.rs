@@ -1,58 +1,44 @@
-//! Detects open client connections to a pod. Connections for scrapes do not count, since collectors never close them.
+//! Detects open client connections to a pod, from the kernel's count. Connections for scrapes do not count, since
+//! collectors never close them.
 //!
-//! Reading the kernel's connection table takes milliseconds, which must not delay a thaw. Another thread therefore
-//! reads it, and only if the pod's number of sockets has changed since the pod last had no clients.
+//! The count lacks connections that are older than the node's first agent. So it is trusted only once the pod's table of
+//! sockets has shown no others. Reading that takes milliseconds, which must not delay a thaw, so another thread does.
 
 use std::io;
 use std::path::Path;
 
 use futures::FutureExt as _;
-use slimfaas_ebpf::contract::ConnectionKey;
-use slimfaas_runtime::net::connections;
+use slimfaas_ebpf::contract::Connections;
+use slimfaas_runtime::net::connections::to_servers_of;
 use tokio::task::JoinHandle;
+
+use crate::connections::open;
 
 #[derive(Default)]
 pub(super) struct Clients {
-    /// The pod's number of sockets when no client was connected.
-    unconnected: Option<u64>,
-    /// Connections for scrapes were open at the last count.
-    pub(super) has_scrapes: bool,
-    /// The running count.
-    search: Option<JoinHandle<io::Result<SocketCount>>>,
+    is_count_complete: bool,
+    /// The running read of the table of sockets.
+    search: Option<JoinHandle<io::Result<usize>>>,
 }
 
-/// The number of sockets, and the inbound connections.
-type SocketCount = (u64, Vec<ConnectionKey>);
-
 impl Clients {
-    /// Returns whether clients are connected, or `None` while the count is running. `process` is any PID in the pod,
-    /// and `proc` is the node's procfs.
-    pub(super) fn are_connected(
-        &mut self,
-        proc: &Path,
-        process: u32,
-        is_scrape: impl Fn(ConnectionKey) -> bool,
-    ) -> io::Result<Option<bool>> {
-        if self.unconnected == Some(connections::sockets_of(proc, process)?) {
-            return Ok(Some(false));
+    /// Returns whether clients are connected, or `None` while the table of sockets is read. `process` is any PID in the
+    /// pod, and `proc` is the node's procfs.
+    pub(super) fn are_connected(&mut self, proc: &Path, process: u32, counts: Connections) -> io::Result<Option<bool>> {
+        let are_counted = open(counts.direct) > 0 || open(counts.passive) > 0;
+        if are_counted || self.is_count_complete {
+            self.search = None;
+            return Ok(Some(are_counted));
         }
         let Some(search) = &mut self.search else {
             let proc = proc.to_owned();
-            let search =
-                move || Ok((connections::sockets_of(&proc, process)?, connections::to_servers_of(&proc, process)?));
-            self.search = Some(tokio::task::spawn_blocking(search));
+            self.search = Some(tokio::task::spawn_blocking(move || to_servers_of(&proc, process)));
             return Ok(None);
         };
         let Some(found) = search.now_or_never() else { return Ok(None) };
         self.search = None;
-        let (sockets, connected) = found.map_err(io::Error::other)??;
-        if !connected.iter().copied().all(is_scrape) {
-            return Ok(Some(true));
-        }
-        self.has_scrapes = !connected.is_empty();
-        // Compared with the current number by the next call.
-        self.unconnected = Some(sockets);
-        Ok(None)
+        self.is_count_complete = found.map_err(io::Error::other)?? <= open(counts.scrapes) as usize;
+        Ok(Some(!self.is_count_complete))
     }
 }
 
@@ -63,11 +49,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_are_found() {
+    async fn finds_connections_that_are_older_than_the_count() {
         let mut clients = Clients::default();
-        let process = std::process::id();
         let mut answer = async || loop {
-            if let Some(are) = clients.are_connected(Path::new("/proc"), process, |_| false).expect("readable") {
+            let found = clients.are_connected(Path::new("/proc"), std::process::id(), Connections::default());
+            if let Some(are) = found.expect("readable") {
                 return are;
             }
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;

@@ -6,11 +6,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use aya::Ebpf;
-use aya::maps::{HashMap, MapData, MapError, PerCpuHashMap, PerCpuValues, RingBuf};
-use slimfaas_ebpf::contract::{Arrivals, ConnectionKey, map_names};
+use aya::maps::{MapData, MapError, PerCpuHashMap, PerCpuValues, RingBuf};
+use slimfaas_ebpf::contract::{Arrivals, map_names};
 
 use super::maps::{KernelMap, take};
-use super::{ARRIVALS, KernelError, attachable};
+use super::{ARRIVALS, ConnectionCounts, KernelError, attachable};
 use crate::bpf;
 
 /// Counters of incoming traffic per pod. Pods are identified by the inode number of their cgroup.
@@ -19,7 +19,7 @@ pub(crate) struct ArrivalCounters {
     /// The counters, with one value per CPU.
     arrivals: PerCpuHashMap<MapData, u64, [u8; 24]>,
     frozen: KernelMap<u64, u32>,
-    visits: HashMap<MapData, [u8; 32], u8>,
+    pub(crate) connections: ConnectionCounts,
     /// Links by pod. They are not pinned, since nothing is frozen without an agent.
     links: BTreeMap<u64, OwnedFd>,
 }
@@ -28,14 +28,13 @@ pub(crate) struct ArrivalCounters {
 pub(crate) type ThawReports = RingBuf<MapData>;
 
 impl ArrivalCounters {
-    pub(super) fn take(ebpf: &mut Ebpf) -> Result<(Self, ThawReports), KernelError> {
+    pub(super) fn take(ebpf: &mut Ebpf, connections: ConnectionCounts) -> Result<(Self, ThawReports), KernelError> {
         let reports = RingBuf::try_from(take(ebpf, map_names::THAWS)?);
         let fail = |source| KernelError::Link { name: ARRIVALS.0, operation: "copy", source };
         let counters = Self {
             arrivals: PerCpuHashMap::try_from(take(ebpf, map_names::ARRIVALS)?).map_err(fail_to_use)?,
             frozen: KernelMap::take(ebpf, map_names::FROZEN)?,
-            visits: HashMap::try_from(take(ebpf, map_names::VISITS)?)
-                .map_err(|error| KernelError::map(map_names::VISITS, error))?,
+            connections,
             program: attachable(ebpf, ARRIVALS)?.program.try_clone_to_owned().map_err(fail)?,
             links: BTreeMap::new(),
         };
@@ -70,11 +69,6 @@ impl ArrivalCounters {
             visits: sum.visits + part.visits,
             data: sum.data + part.data,
         }))
-    }
-
-    /// Returns whether a connection is known to carry scrapes.
-    pub(crate) fn is_scrape(&self, connection: ConnectionKey) -> bool {
-        matches!(self.visits.get(&connection.to_bytes(), 0), Ok(1))
     }
 
     /// Requests a thaw report for the pod's next arrival.

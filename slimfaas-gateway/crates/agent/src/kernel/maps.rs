@@ -44,13 +44,17 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
         self.map.iter().map(|entry| entry.map_err(|error| KernelError::map(self.name, error)))
     }
 
-    fn read<A: Ord, B>(&self, decode: fn(K, V) -> (A, B)) -> Result<BTreeMap<A, B>, KernelError> {
+    pub(super) fn get(&self, key: &K) -> Result<V, KernelError> {
+        self.map.get(key, 0).map_err(|error| KernelError::map(self.name, error))
+    }
+
+    pub(super) fn read<A: Ord, B>(&self, decode: fn(K, V) -> (A, B)) -> Result<BTreeMap<A, B>, KernelError> {
         self.entries().map(|entry| entry.map(|(key, value)| decode(key, value))).collect()
     }
 
     /// Reads a map that the programs write. Iteration restarts when its current key is evicted, so it can repeat
     /// entries, and needs a `limit` to end during a flood.
-    fn sample(&self, limit: u32) -> Result<BTreeMap<K, V>, KernelError>
+    pub(super) fn sample(&self, limit: u32) -> Result<BTreeMap<K, V>, KernelError>
     where
         K: Ord,
     {
@@ -180,7 +184,7 @@ fn address(bytes: [u8; 16]) -> IpAddr {
 }
 
 /// Reads the clock of the eBPF programs.
-pub(super) fn now() -> Duration {
+pub(crate) fn now() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).expect("the monotonic clock is not negative")
 }
 

@@ -2,6 +2,7 @@
 //! Pure.
 
 mod failures;
+pub(super) mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -42,6 +43,10 @@ pub(super) struct Index {
     by_digest: BTreeMap<NameDigest, BTreeSet<(bool, Uid)>>,
     autoscalers: Autoscalers,
     services: BTreeMap<Uid, Arc<ServiceFacts>>,
+    /// Services without a selector, by the function that they name.
+    naming: BTreeMap<FunctionId, BTreeSet<Uid>>,
+    /// Whether a Service selects several workloads; cleared when that may have changed.
+    is_shared: BTreeMap<Uid, bool>,
     pub(super) events: StartEvents,
     /// The latest eviction by workload.
     evictions: BTreeMap<Uid, failures::Eviction>,
@@ -95,6 +100,8 @@ impl Index {
             by_digest: BTreeMap::new(),
             autoscalers: Autoscalers::default(),
             services: BTreeMap::new(),
+            naming: BTreeMap::new(),
+            is_shared: BTreeMap::new(),
             events: StartEvents::default(),
             evictions: BTreeMap::new(),
         }
@@ -113,8 +120,11 @@ impl Index {
         let unchanged = former.as_ref().is_some_and(|former| former.workload == workload);
         let (id, uid) = (workload.id.clone(), Uid::clone(&workload.uid));
         let is_same_function = former.as_ref().is_some_and(|Tracked { workload: former, .. }| {
-            former.id == workload.id && former.function == workload.function
+            former.id == workload.id && former.function == workload.function && former.labels == workload.labels
         });
+        if !is_same_function {
+            self.is_shared.clear();
+        }
         let parsed = match former {
             Some(Tracked { parsed, .. }) if is_same_function => parsed,
             former => self.parse(&workload, former.and_then(|former| former.parsed)),
@@ -139,10 +149,14 @@ impl Index {
         if former == service {
             return Vec::new();
         }
-        let workloads = self.workloads.values().map(|tracked| &tracked.workload);
+        self.is_shared.remove(uid);
+        let named = [&former, &service].map(|one| one.as_ref().and_then(|one| one.function.clone()));
+        named[0].iter().for_each(|id| remove_from(&mut self.naming, id, uid));
+        named[1].iter().for_each(|id| _ = self.naming.entry(id.clone()).or_default().insert(Uid::clone(uid)));
+        let workloads = self.workloads.values().filter(|it| it.parsed.is_some()).map(|tracked| &tracked.workload);
         let is_selected = |workload: &&Workload| former.iter().chain(&service).any(|one| workload.is_selected_by(one));
         let selected: Vec<Workload> = workloads.filter(is_selected).cloned().collect();
-        let mut functions = Vec::new();
+        let mut functions: Vec<_> = named.into_iter().flatten().collect();
         for workload in selected {
             let last = self.workloads.remove(&workload.uid).and_then(|tracked| tracked.parsed);
             let (owner, parsed) = (workload.as_owner(), self.parse(&workload, last));
@@ -184,6 +198,7 @@ impl Index {
         let Some(Tracked { workload, .. }) = self.workloads.remove(uid) else { return Affected::default() };
         remove_from(&mut self.by_id, &workload.id, uid);
         self.evictions.remove(uid);
+        self.is_shared.clear();
         Affected { function: Some(workload.id), dependency: true }
     }
 
@@ -376,8 +391,10 @@ impl Index {
         let pods = self.by_ip.get(&ip).into_iter().flatten().filter_map(|uid| self.pods.get(uid));
         let is_selected = |parsed: &&Parsed| parsed.services.iter().any(|service| service.addresses.contains(&ip));
         let selected = self.workloads.values().filter_map(|tracked| tracked.parsed.as_ref()).filter(is_selected);
-        let mut functions = pods.filter_map(|pod| self.owner(&pod.facts)?.parsed.as_ref()).chain(selected);
-        functions.any(|parsed| parsed.spec.is_restricted())
+        let named = self.services.values().filter(|service| service.addresses.contains(&ip));
+        let named = named.filter_map(|service| self.chosen(service.function.as_ref()?)?.parsed.as_ref());
+        let mut functions = pods.filter_map(|pod| self.owner(&pod.facts)?.parsed.as_ref()).chain(selected).chain(named);
+        functions.any(|parsed| parsed.spec.is_restricted() || parsed.spec.is_tcp)
     }
 
     /// Returns the caller with this workload digest. It is untrusted if any of its pods is, since they share a tag.

@@ -11,14 +11,16 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
-use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, Service, ServiceAccount};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Api, PostParams};
 use kube::runtime::watcher;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
-use self::objects::{AGENT_NAME, AgentSecret, AgentWatch, Installation, NodeChange, NodePod};
+use self::objects::{AGENT_NAME, AgentSecret, AgentWatch, Installation, NodeChange, NodePod, NodeService};
 use super::ConnectError;
+use super::slice::{self, ServiceSlice};
 use super::watches::{self, WatchNotice};
 
 /// Selects the ServiceAccounts of gateways.
@@ -70,10 +72,14 @@ impl NodeApi {
             Some(NodeChange::Installation(account.uid()?.into(), installation))
         };
         let secret = |secret: Secret| Some(NodeChange::Secret(secret.uid()?.into(), AgentSecret(Box::new(secret))));
+        let service = |it: Service| Some(NodeChange::Service(it.uid()?.into(), Box::new(NodeService::of(it)?)));
+        let slice = |it: EndpointSlice| Some(NodeChange::Slice(it.uid()?.into(), Box::new(ServiceSlice::of(&it)?)));
         stream::select_all([
             follow(AgentWatch::Pods, Api::all(client()), config().fields("spec.nodeName!="), pod),
             follow(AgentWatch::Installations, Api::all(client()), config().labels(INSTALLATION_LABEL), installation),
             follow(AgentWatch::Secret, self.secrets(), config().fields(&format!("metadata.name={AGENT_NAME}")), secret),
+            follow(AgentWatch::Services, Api::all(client()), config(), service),
+            follow(AgentWatch::Slices, Api::all(client()), config().labels(slice::SELECTOR), slice),
             own::<DaemonSet>(AgentWatch::DaemonSet, Api::namespaced(client(), &self.namespace), AGENT_NAME),
             own::<ServiceAccount>(AgentWatch::ServiceAccount, Api::namespaced(client(), &self.namespace), AGENT_NAME),
             own::<Namespace>(AgentWatch::Namespace, Api::all(client()), &self.namespace),

@@ -57,6 +57,11 @@ pub struct PodOwner {
 }
 
 impl PodOwner {
+    /// Returns `namespace/name` for terminals. Any tenant can write control characters into an owner reference.
+    pub fn shown(&self) -> String {
+        format!("{}/{}", self.namespace, self.name.replace(char::is_control, "?"))
+    }
+
     pub(super) fn into_id(self) -> FunctionId {
         FunctionId { namespace: self.namespace, name: self.name }
     }

@@ -169,6 +169,19 @@ impl PodPorts {
         }
     }
 
+    /// Returns the port of `service` that leads to the pod's port `number`.
+    pub(super) fn leading_to<'a>(&self, number: u16, service: &'a ServiceFacts) -> Option<&'a ServicePort> {
+        service.ports.iter().find(|port| self.target(port) == Some(number))
+    }
+
+    fn target(&self, port: &ServicePort) -> Option<u16> {
+        match &port.target_port {
+            Some(IntOrString::String(name)) => self.resolve(name),
+            Some(IntOrString::Int(number)) => valid_port(*number),
+            None => valid_port(port.port),
+        }
+    }
+
     /// Resolves a port number or the name of a container port.
     fn resolve(&self, text: &str) -> Option<u16> {
         let named = self.candidates.iter().find(|port| port.name.as_deref() == Some(text));
@@ -177,11 +190,7 @@ impl PodPorts {
 
     /// Returns the target of a Service's port, or `None` if the pod has no port of the target's name.
     fn target_of(&self, function: &str, service: &ServiceFacts, port: &ServicePort) -> Option<PortCandidate> {
-        let number = match &port.target_port {
-            Some(IntOrString::String(name)) => self.resolve(name)?,
-            Some(IntOrString::Int(number)) => valid_port(*number)?,
-            None => valid_port(port.port)?,
-        };
+        let number = self.target(port)?;
         let in_pod = self.candidates.iter().find(|candidate| candidate.number == number);
         let protocol = port.app_protocol.as_deref();
         let is_h2c = matches!(protocol, Some("kubernetes.io/h2c" | "h2c" | "grpc"));

@@ -22,6 +22,8 @@ impl KubeCluster {
     /// autoscalers are kept.
     pub(super) async fn patch_scale(&self, scaling: &Scaling) -> Result<(), ScaleError> {
         let Scaling { function, from, to, reason } = scaling;
+        let has_switch = self.table.view().function(function).is_some_and(|function| function.spec.wakes_on_service);
+        let _permit = if *to == 0 && has_switch { Some(self.switches.close(function).await?) } else { None };
         let found = {
             let index = self.index();
             index

@@ -1,14 +1,15 @@
-//! A Service, reduced to what the choice of a function's port and the check of callbacks need. Pure.
+//! A Service, reduced to what the gateway needs. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
+use slimfaas_config::annotations;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 
 use super::Uid;
 
-/// A Service that selects pods.
+/// A Service that selects pods, or names a function.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ServiceFacts {
     pub(super) uid: Uid,
@@ -18,24 +19,33 @@ pub(super) struct ServiceFacts {
     pub(super) addresses: Vec<IpAddr>,
     /// The TCP ports, in the order of the manifest.
     pub(super) ports: Vec<ServicePort>,
+    /// `internalTrafficPolicy` is `Local`.
+    pub(super) is_node_local: bool,
+    /// The function in `SlimFaas/Service`, if the Service has no selector.
+    pub(super) function: Option<FunctionId>,
     namespace: String,
     selector: BTreeMap<String, String>,
 }
 
 impl ServiceFacts {
-    /// Extracts the facts, or returns `None` if the Service does not route by a selector or lacks a required field.
+    /// Extracts the facts, or returns `None` if the Service leads to no pod or function, or lacks a required field.
     pub(super) fn of(object: Service) -> Option<Self> {
         let spec = object.spec.filter(|spec| spec.type_.as_deref() != Some("ExternalName"))?;
         let mut ports = spec.ports?;
         ports.retain(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+        let (namespace, selector) = (object.metadata.namespace?, spec.selector.unwrap_or_default());
+        let named = object.metadata.annotations.as_ref().and_then(|all| all.get(annotations::SERVICE));
+        let function = if selector.is_empty() { Some(FunctionId::new(&namespace, named?.trim())) } else { None };
         Some(Self {
             uid: object.metadata.uid?.into(),
             name: object.metadata.name?,
             is_headless: spec.cluster_ip.as_deref() == Some("None"),
             addresses: spec.cluster_ips.iter().flatten().filter_map(|address| address.parse().ok()).collect(),
             ports,
-            namespace: object.metadata.namespace?,
-            selector: spec.selector.filter(|selector| !selector.is_empty())?,
+            is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+            function,
+            namespace,
+            selector,
         })
     }
 
@@ -51,6 +61,6 @@ impl ServiceFacts {
             "pod-template-hash" => !is_stateful && self.selector.len() > 1,
             _ => labels.get(key) == Some(value),
         };
-        *self.namespace == *id.namespace && self.selector.iter().all(has_label)
+        *self.namespace == *id.namespace && self.function.is_none() && self.selector.iter().all(has_label)
     }
 }

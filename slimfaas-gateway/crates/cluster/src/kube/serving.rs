@@ -13,6 +13,8 @@ pub(super) struct Serving {
     pub(super) checks: Option<Vec<ReadinessCheck>>,
     /// The port of the HTTP readiness probe, on which a ready pod is known to listen.
     pub(super) answers_on: Option<u16>,
+    /// Without a readiness probe, Kubernetes calls the pod ready before it listens.
+    pub(super) has_readiness_probe: bool,
 }
 
 /// A probe that the gateway can run in the same way as the kubelet.
@@ -33,6 +35,7 @@ impl Serving {
         Self {
             // On the node's network, another process may answer the probes.
             checks: checks.filter(|_| spec.host_network != Some(true)),
+            has_readiness_probe: container.readiness_probe.is_some(),
             answers_on: over_http.and_then(|probe| probed_port(probe, container)),
         }
     }

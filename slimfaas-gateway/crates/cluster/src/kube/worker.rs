@@ -141,6 +141,7 @@ impl KubeWorker {
             let affected = match change {
                 Change::Listed(kind) => {
                     self.awaited.remove(&(number, kind));
+                    self.note_listing(number, kind, true);
                     Affected::default()
                 }
                 Change::Failed(kind, error) => {
@@ -153,6 +154,7 @@ impl KubeWorker {
                     if kind == Kind::Autoscalers || (kind == Kind::Services && is_denied) {
                         // Functions are served even without permission to list autoscalers or Services.
                         self.awaited.remove(&(number, kind));
+                        self.note_listing(number, kind, false);
                     }
                     Affected::default()
                 }
@@ -186,7 +188,7 @@ impl KubeWorker {
             self.contend_for_lease();
             self.follow_store_record();
             self.cluster.listed.send_replace(true);
-            drop(blocker);
+            self.tasks.spawn(Arc::clone(&self.cluster).run_switches(blocker, self.end.clone()));
         }
         if dependency {
             self.cluster.dependencies.send_modify(|generation| *generation += 1);
@@ -245,6 +247,7 @@ impl KubeWorker {
             self.cluster.table.note_start(id, phase, now);
         }
         let contested = self.cluster.table.update(reports, &removed);
+        self.cluster.switches.changed(functions.iter().cloned());
         for (id, wanted) in probe_targets {
             self.reconcile_probes(id, wanted);
         }
@@ -277,7 +280,16 @@ impl KubeWorker {
         }
     }
 
+    /// Tells the switches whether the Services of the namespace with this `number` are known.
+    fn note_listing(&self, number: usize, kind: Kind, is_listed: bool) {
+        if let Some(namespace) = self.cluster.namespaces().nth(number).filter(|_| kind == Kind::Services) {
+            let mut unlisted = self.cluster.switches.unlisted.lock();
+            _ = if is_listed { unlisted.remove(namespace) } else { unlisted.insert(namespace.to_owned()) };
+        }
+    }
+
     fn leadership_changed(&mut self) {
+        self.cluster.switches.changed(self.cluster.index().ids());
         if *self.cluster.leads.borrow() {
             // Also problems that the previous leader has announced: the API server keeps Events for an hour only.
             let ids = self.cluster.index().ids();

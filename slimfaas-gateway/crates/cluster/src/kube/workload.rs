@@ -38,6 +38,8 @@ pub(super) struct Workload {
     pub(super) failure: Option<StartFailure>,
     /// Ordinal of a StatefulSet's first pod.
     first_ordinal: u32,
+    /// Labels of the pod template, by which Services select the workload.
+    pub(super) labels: BTreeMap<String, String>,
     /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a function.
     pub(super) function: Option<FunctionParts>,
 }
@@ -45,8 +47,6 @@ pub(super) struct Workload {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FunctionParts {
     pub(super) annotations: BTreeMap<String, String>,
-    /// Labels of the pod template, by which Services select the function.
-    pub(super) labels: BTreeMap<String, String>,
     pub(super) ports: PodPorts,
     /// Image of the serving container.
     pub(super) image: Option<Arc<str>>,
@@ -93,6 +93,7 @@ impl Workload {
             replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
             failure: None,
             first_ordinal: 0,
+            labels: template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default(),
             function: function_parts(template),
         })
     }
@@ -103,9 +104,9 @@ impl Workload {
         ordinals.map(|ordinal| format!("{}-{ordinal}", self.id.name).into())
     }
 
-    /// Returns whether the workload is a function whose pod template `service` selects.
+    /// Returns whether `service` selects the pod template.
     pub(super) fn is_selected_by(&self, service: &ServiceFacts) -> bool {
-        self.function.as_ref().is_some_and(|function| service.selects(&self.id, self.kind, &function.labels))
+        service.selects(&self.id, self.kind, &self.labels)
     }
 
     /// The owner that its pods refer to.
@@ -141,7 +142,6 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
     let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
     Some(FunctionParts {
         annotations: annotations::relevant(annotations),
-        labels: template.metadata.as_ref()?.labels.clone().unwrap_or_default(),
         ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
         image: image.map(Arc::from),
     })

@@ -165,7 +165,9 @@ fn words() {
     check(
         &[("AppProtocol", "h3")],
         |_| {},
-        &[r#"SlimFaas/AppProtocol: found "h3"; allowed: http1 or h2c or kubernetes.io/h2c; used instead: http1"#],
+        &[
+            r#"SlimFaas/AppProtocol: found "h3"; allowed: http1 or h2c or kubernetes.io/h2c or tcp; used instead: http1"#,
+        ],
     );
 }
 

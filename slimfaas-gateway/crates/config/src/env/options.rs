@@ -57,6 +57,15 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
+        names: &["SlimFaas__Services__Ports"],
+        default: "",
+        doc: "Ports on which the gateways accept connections for [Services](services.md), one for each function. The \
+              range must not contain another port of the gateway. Without it, no Service leads to a gateway.",
+        value: Text("a range such as `20000-21999`", |draft, text| {
+            set(&mut draft.config.service_ports, values::port_range(text).map(Some))
+        }),
+    },
+    EnvOption {
         names: &["SlimFaas__Hostname", "HOSTNAME"],
         default: "slimfaas-0",
         doc: "This gateway's name among its peers. Kubernetes sets it to the pod's name.",

@@ -85,6 +85,7 @@ fn the_defaults() {
         fast_path: true,
         trusted_proxies: vec![],
         callback_networks: None,
+        service_ports: None,
         identity_headers: Vec::new(),
         hides_private: false,
         cors: CorsOrigins::Any,
@@ -187,6 +188,7 @@ fn every_field_has_an_option() {
         // Nothing by default.
         trusted_proxies: vec![],
         callback_networks: None,
+        service_ports: None,
         identity_headers: Vec::new(),
         hides_private: false,
         cors: CorsOrigins::Listed(vec![]),

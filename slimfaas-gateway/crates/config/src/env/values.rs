@@ -158,6 +158,13 @@ pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, String> {
     items.map(|item| item.parse().map_err(|error| format!("{item:?} {error}"))).collect()
 }
 
+/// Parses a range of unprivileged ports below those that Linux gives to outgoing connections.
+pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let port = |text: &str| text.trim().parse().ok().filter(|port| (1024..32_768).contains(port));
+    let range = text.split_once('-').and_then(|(first, last)| Some(port(first)?..=port(last)?));
+    range.filter(|range| !range.is_empty()).ok_or_else(|| "allowed: FIRST-LAST, from 1024 to 32767".to_owned())
+}
+
 pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, String> {
     let mut allowed = CallbackNetworks::default();
     for item in entries(text).filter(|item| !item.eq_ignore_ascii_case("none")) {

@@ -1,6 +1,6 @@
 //! Requests that neither wake a function nor keep it awake, such as those of uptime monitors.
 
-use http::{HeaderValue, Method, Response, header};
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::WebSpec;
@@ -29,8 +29,9 @@ fn contains_ignoring_case(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
 }
 
-/// Answers for a function that is not awake, or returns `None` if the request can be forwarded.
-pub(crate) fn answer(function: &Function) -> Option<Result<Response<Body>, Rejection>> {
+/// Answers for a function that is not awake, with 503 if that `is_failure`. Returns `None` if the request can be
+/// forwarded.
+pub(crate) fn answer(function: &Function, is_failure: bool) -> Option<Result<Response<Body>, Rejection>> {
     // A connection would thaw a pod, or keep it from being frozen.
     let is_frozen = || function.live.freezing.may_freeze() == MayFreeze::Yes || function.frozen_pods().frozen > 0;
     let state = match function.endpoints.is_empty() {
@@ -38,11 +39,12 @@ pub(crate) fn answer(function: &Function) -> Option<Result<Response<Body>, Rejec
         true if function.replicas_requested > 0 => "starting",
         true => "asleep",
         false if function.spec.freeze_for.is_some() && is_frozen() => "frozen",
-        // It waits for a dependency.
+        // It waits for a dependency, or is about to sleep.
         false if !function.is_serving => "asleep",
         false => return None,
     };
     let mut response = Response::new(Body::full(format!("{state}\n")));
+    *response.status_mut() = if is_failure { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = response.headers_mut();
     headers.insert(STATE, HeaderValue::from_static(state));
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));

@@ -5,8 +5,6 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-use slimfaas_ebpf::contract::{ConnectionKey, SourceAddress};
-
 // TCP states, as `/proc/net/tcp` encodes them.
 const ESTABLISHED: &str = "01";
 const SYN_RECV: &str = "03";
@@ -14,34 +12,22 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// Lists the inbound connections in the network namespace of a process, with `pod` unset. `proc` is the host's procfs.
+/// Counts the inbound connections in the network namespace of a process. `proc` is the host's procfs.
 ///
 /// # Errors
 ///
 /// Fails if the socket table cannot be read, for example because the process has exited.
-pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<ConnectionKey>> {
+pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
     let mut open = Vec::new();
     let mut served = BTreeSet::new();
-    each_socket(proc, &process.to_string(), |port, state, client| {
+    each_socket(proc, &process.to_string(), |port, state, _| {
         if state == LISTEN {
             served.insert(port);
         } else if is_open(state) {
-            open.push((port, connection(client, port).unwrap_or_default()));
+            open.push(port);
         }
     })?;
-    Ok(open.into_iter().filter(|(port, _)| served.contains(port)).map(|(_, connection)| connection).collect())
-}
-
-/// Parses a remote address such as `0300000A:D431`, whose words are printed in host byte order.
-fn connection(client: &str, local_port: u16) -> Option<ConnectionKey> {
-    let (address, port) = client.split_once(':')?;
-    let word = |index: usize| u32::from_str_radix(address.get(index * 8..index * 8 + 8)?, 16).ok();
-    let source = match word(1) {
-        None => SourceAddress::from_ipv4(word(0)?),
-        Some(second) => SourceAddress::from_ipv6([word(0)?, second, word(2)?, word(3)?]),
-    };
-    let ports = (u32::from_str_radix(port, 16).ok()? << 16) | u32::from(local_port);
-    Some(ConnectionKey { pod: 0, source, ports: ports.to_be().into() })
+    Ok(open.iter().filter(|port| served.contains(port)).count())
 }
 
 /// Counts the TCP sockets in the network namespace of a process, including listeners. This is much cheaper than
@@ -130,7 +116,7 @@ mod tests {
         fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
         let check = |rows: &[&str], expected| {
             fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
-            assert_eq!(to_servers_of(proc.path(), 7).expect("readable").len(), expected, "{rows:?}");
+            assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), expected, "{rows:?}");
         };
         check(&[], 0);
         check(&[server], 0);
@@ -155,7 +141,7 @@ mod tests {
         assert_eq!(to_port(address.port()).expect("readable"), 0);
         let client = std::net::TcpStream::connect(address).expect("accepted");
         assert_eq!(to_port(address.port()).expect("readable"), 1);
-        assert!(!to_servers_of(Path::new("/proc"), std::process::id()).expect("readable").is_empty());
+        assert!(to_servers_of(Path::new("/proc"), std::process::id()).expect("readable") > 0);
         drop(client);
     }
 }

@@ -23,6 +23,8 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         replicas_ready: 0,
         waiting: 0,
         in_flight: 0,
+        is_connected: false,
+        must_stay_up: false,
         since_call: None,
         since_seen: secs(1_000_000),
         since_any_call: None,
@@ -649,4 +651,20 @@ fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
     };
     check(&spec(0, 1), busy(4), (4, "recent_start", Some(7)));
     check(&spec(0, 1), busy(0), (2, "demand", Some(7)));
+}
+
+#[test]
+fn direct_connections_keep_a_function_and_its_dependencies_up() {
+    let connected = ScaleInput { is_connected: true, replicas_requested: 1, ..quiet(&FUNCTION) };
+    let Decision { replicas, reason, next, .. } = decide(&connected);
+    assert_eq!((replicas, reason, next), (1, Reason::DirectConnections, Some(FUNCTION.idle_timeout)));
+    assert!(own(&connected).busy);
+}
+
+#[test]
+fn a_function_that_must_stay_up_has_one_replica() {
+    let replicas = |replicas_requested| {
+        decide(&ScaleInput { must_stay_up: true, replicas_requested, ..quiet(&FUNCTION) }).replicas
+    };
+    assert_eq!([0, 1, 3].map(replicas), [1, 1, 1]);
 }

@@ -40,6 +40,8 @@ fn check<'a>(
         last_call: None,
         frozen: None,
         in_flight: 0,
+        direct: DirectConnections::default(),
+        service_obstacle: None,
         waiting: 0,
         queue: QueueSummary::default(),
     };
@@ -81,6 +83,14 @@ fn says_why_it_is_up() {
     let call = decision(1, Reason::Call, Some(300));
     let busy = "Busy: 5 requests in flight, 2 more wait for a slot.";
     check((1, 1), &call, |f| (f.in_flight, f.waiting) = (5, 2), (Awake, busy));
+    let direct =
+        || DirectConnections { open: 2, is_unknown: false, callers: vec!["shop/web".into(), "shop/cron".into()] };
+    check(
+        (1, 1),
+        &call,
+        |f| f.direct = direct(),
+        (Awake, "In use: 2 direct connections open, from shop/web, shop/cron."),
+    );
     check(
         (1, 1),
         &call,
@@ -228,6 +238,8 @@ fn times_are_those_of_the_state() {
         last_call: called(60, None),
         frozen: None,
         in_flight: 0,
+        direct: DirectConnections::default(),
+        service_obstacle: None,
         waiting: 0,
         queue: QueueSummary::default(),
     };

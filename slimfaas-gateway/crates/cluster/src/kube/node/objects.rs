@@ -1,13 +1,15 @@
 //! The objects that the node agent watches, and their changes. Pure.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 pub use super::pods::{Freezable, NodePod, PodAccess};
 pub use crate::kube::pod::PodOwner;
+pub use crate::kube::slice::ServiceSlice;
 
 /// Name of the agents' DaemonSet, ServiceAccount and Secret.
 pub const AGENT_NAME: &str = "slimfaas-agent";
@@ -27,6 +29,10 @@ pub enum AgentWatch {
     ServiceAccount,
     /// The agents' namespace.
     Namespace,
+    /// All Services of the cluster.
+    Services,
+    /// The EndpointSlices that gateways write.
+    Slices,
 }
 
 /// An event of one of the agent's watches.
@@ -37,6 +43,10 @@ pub enum NodeChange {
     Installation(Arc<str>, Installation),
     /// The Secret with this UID was created or has changed.
     Secret(Arc<str>, AgentSecret),
+    /// The Service with this UID was added or has changed.
+    Service(Arc<str>, Box<NodeService>),
+    /// The EndpointSlice with this UID was added or has changed.
+    Slice(Arc<str>, Box<ServiceSlice>),
     /// The agents' DaemonSet, ServiceAccount or namespace exists, and is not terminating.
     Own {
         /// Kind of the object.
@@ -52,6 +62,35 @@ pub enum NodeChange {
     Listed(AgentWatch),
     /// The watch failed and restarts.
     Failed(AgentWatch, String),
+}
+
+/// The addresses of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeService {
+    /// Namespace of the Service.
+    pub namespace: Arc<str>,
+    /// Name of the Service.
+    pub name: String,
+    /// The cluster IPs, which the API server assigns to no other Service.
+    pub addresses: Vec<IpAddr>,
+    /// Names and numbers of the ports.
+    pub ports: Vec<(String, u16)>,
+}
+
+impl NodeService {
+    /// Maximum number of ports that are kept. The API server has no limit.
+    const PORTS_MAX: usize = 32;
+
+    /// Converts a Service, or returns `None` if it has no selector or no cluster IP.
+    pub(super) fn of(object: Service) -> Option<Self> {
+        let spec = object.spec.filter(|spec| spec.selector.is_some())?;
+        let addresses: Vec<IpAddr> = spec.cluster_ips?.iter().filter_map(|address| address.parse().ok()).collect();
+        let ports = spec.ports?.into_iter().take(Self::PORTS_MAX);
+        let ports =
+            ports.filter_map(|port| Some((port.name.unwrap_or_default(), port.port.try_into().ok()?))).collect();
+        let (namespace, name) = (object.metadata.namespace?.into(), object.metadata.name?);
+        (!addresses.is_empty()).then_some(Self { namespace, name, addresses, ports })
+    }
 }
 
 /// The ServiceAccount that the gateways of one installation run as.

@@ -1,6 +1,6 @@
 //! Reduces a Pod object to what the node agent needs. Any tenant can write one, so all parts are bounded. Pure.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod as PodObject, PodSpec};
@@ -44,6 +44,10 @@ pub struct NodePod {
     pub is_function: bool,
     /// The pod is ready and not terminating.
     pub is_ready: bool,
+    /// The pod is terminating or has no readiness probe, so proxies may send it connections that it refuses.
+    pub may_refuse: bool,
+    /// The pod's own address; `None` on the node's network.
+    pub ip: Option<IpAddr>,
     /// Address of the HTTP port, if the pod is a gateway; `None` on the node's network, and while it terminates.
     pub address: Option<SocketAddr>,
     /// Number of the port named `peer`.
@@ -67,6 +71,8 @@ pub struct PodAccess {
     pub excluded: Vec<String>,
     /// Callers that may connect to all ports.
     pub allowed: Vec<CallerSelector>,
+    /// Callers whose connections do not keep the function awake.
+    pub passive: Vec<CallerSelector>,
     /// Ports that every caller may connect to.
     pub open_ports: Vec<u16>,
     /// Ports that serve metrics.
@@ -111,6 +117,8 @@ impl NodePod {
             trust: facts.trust,
             is_function,
             is_ready,
+            may_refuse: facts.stage == Stage::Terminating || !facts.serving.has_readiness_probe,
+            ip: facts.ip.filter(|_| !facts.host_network),
             address: ip.map(|ip| SocketAddr::new(ip, port(spec, "http").unwrap_or(GATEWAY_PORT))),
             peer_port: port(spec, "peer"),
             access: function.map(|function| Box::new(access(object, spec, &facts, function))),
@@ -132,6 +140,7 @@ fn access(object: &PodObject, spec: &PodSpec, facts: &PodFacts, function: Functi
         is_sandboxed: ["gvisor", "runsc", "kata"].into_iter().any(|name| runtime.contains(name)),
         excluded: function.excluded_callers.into_iter().filter(|name| name.len() <= NAME_MAX).collect(),
         allowed: function.allowed_callers,
+        passive: function.passive_callers.iter().map(|caller| caller.relative_to(&facts.namespace)).collect(),
         open_ports: function.open_ports.iter().filter_map(|text| port(spec, text)).collect(),
         scrape_ports: annotated.into_iter().chain(named).take(SCRAPE_PORTS_MAX).collect(),
         call_ports: vec![facts.ports.choose(&facts.owner.name, &[], None).number],

@@ -25,6 +25,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "Port"
         | "OpenPorts"
         | "AllowedCallers"
+        | "ExcludeDeploymentsFromWake"
         | "Hosts"
         | "CallbackUrls"
         | "SessionAffinity"

@@ -1,0 +1,19 @@
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: slimfaas-services, namespace: default}
+rules:
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch, create, patch, delete]
+  # The RoleBinding owns the EndpointSlices, so that they are deleted with it.
+  - apiGroups: [rbac.authorization.k8s.io]
+    resources: [rolebindings]
+    resourceNames: [slimfaas-services]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: slimfaas-services, namespace: default}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-services}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas, namespace: default}

@@ -1,0 +1,114 @@
+//! Counts the open inbound connections of functions' pods, for scaling and freezing. Packets cost nothing.
+//!
+//! Only the guard can find a socket's pod and read a SYN's tag, and only `sock_ops` sees connections open and close. So
+//! the guard notes the pod with the listener, from which accepted sockets inherit it, and the caller with the handshake.
+
+use core::arch::asm;
+
+use aya_ebpf::bindings::{BPF_NOEXIST, bpf_sock};
+use aya_ebpf::helpers::generated::bpf_sk_fullsock;
+use slimfaas_ebpf::contract::{
+    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, Identity, PortFlags, SourceAddress,
+};
+use slimfaas_ebpf::policy::{self, SynSender};
+use slimfaas_ebpf::tag::TagCheck;
+
+use super::maps;
+
+/// Marks a listener of a counted pod, and returns whether the pod is counted.
+#[inline(always)]
+pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
+    if maps::CONNECTIONS.get_ptr(pod).is_none() {
+        return false;
+    }
+    // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
+    let listener = unsafe { bpf_sk_fullsock(listener) };
+    if !listener.is_null()
+        && let Some(stored) = maps::counted_socket(listener, true)
+    {
+        // SAFETY: the storage lives as long as the socket.
+        unsafe { (*stored).origin.pod = pod };
+    }
+    true
+}
+
+/// Records the caller of a SYN that has passed the guard.
+#[inline(always)]
+pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>, port: PortFlags) {
+    let pod = connection.pod;
+    let (Some(counts), Some(guard)) = (maps::CONNECTIONS.get_ptr_mut(pod), maps::guard(pod)) else { return };
+    let kind = policy::kind_of_connection(sender, guard.function, port);
+    let caller = if let TagCheck::Valid(identity) = sender.check { identity } else { Identity::NONE };
+    let _counts_as_direct = maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
+    if kind == ConnectionKind::DIRECT {
+        // SAFETY: map elements stay writable while the program runs.
+        unsafe { (*counts).used_at = maps::now() };
+    }
+}
+
+/// Counts an accepted connection. Returns whether [`closed`] must be called for it.
+#[inline(always)]
+pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -> bool {
+    let Some(stored) = maps::counted_socket(socket, false) else { return false };
+    // SAFETY: the storage lives as long as the socket, which is locked.
+    let stored = unsafe { &mut *stored };
+    // During an upgrade, the programs of two agents see the connection.
+    if stored.is_open != 0 {
+        return false;
+    }
+    // SAFETY: the value is read once.
+    if let Some(origin) = unsafe { maps::HANDSHAKES.get(ConnectionKey { pod: stored.origin.pod, source, ports }) } {
+        (stored.origin.caller, stored.origin.kind) = (origin.caller, origin.kind);
+    }
+    stored.is_open = 1;
+    let origin = stored.origin;
+    if origin.kind == ConnectionKind::DIRECT && maps::CALLERS.get_ptr(origin).is_none() {
+        let _exists = maps::CALLERS.insert(origin, Connections::default(), BPF_NOEXIST.into());
+    }
+    count(origin, 1);
+    true
+}
+
+/// Stops counting a connection, however it has ended.
+#[inline(always)]
+pub(super) fn closed(socket: *mut bpf_sock) {
+    let Some(stored) = maps::counted_socket(socket, false) else { return };
+    // SAFETY: the storage lives as long as the socket, which is locked.
+    let stored = unsafe { &mut *stored };
+    if stored.is_open != 0 {
+        stored.is_open = 0;
+        count(stored.origin, -1);
+    }
+}
+
+#[inline(always)]
+fn count(origin: ConnectionOrigin, change: i64) {
+    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(origin.pod) else { return };
+    // SAFETY: map elements stay writable while the program runs, and their fields are aligned.
+    unsafe {
+        match origin.kind {
+            ConnectionKind::PASSIVE => add(&raw mut (*counts).passive, change),
+            ConnectionKind::SCRAPE => add(&raw mut (*counts).scrapes, change),
+            _ => {
+                let now = maps::now();
+                (*counts).used_at = now;
+                add(&raw mut (*counts).direct, change);
+                if let Some(caller) = maps::CALLERS.get_ptr_mut(origin) {
+                    (*caller).used_at = now;
+                    add(&raw mut (*caller).direct, change);
+                }
+            }
+        }
+    }
+}
+
+/// Adds atomically, for which `core` has no function on this target. One lost update would keep a function awake for
+/// good, and per-CPU counters can lose one to an interrupt.
+///
+/// # Safety
+/// `counter` must point to an aligned field of a map's value.
+#[inline(always)]
+unsafe fn add(counter: *mut u64, change: i64) {
+    // SAFETY: the caller guarantees the pointer.
+    unsafe { asm!("lock *(u64 *)({} + 0) += {}", in(reg) counter, in(reg) change) };
+}

@@ -1,0 +1,91 @@
+//! The state of a function's Kubernetes Services, and its use by callers that bypass the gateways.
+
+use serde::Serialize;
+
+/// The path of new connections to a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub enum ServiceState {
+    /// Connections go to the pods. The gateways are the fallback.
+    Direct,
+    /// The function is about to sleep. The gateways hold connections, and one keeps it awake.
+    Closing,
+    /// The pods are terminating. Connections go to the gateways.
+    Leaving,
+    /// The function has no pod. A connection wakes it.
+    Held,
+    /// The pods start, or have just become ready. Connections go through the gateways.
+    Waking,
+    /// The Service has no selector, so connections always go through the gateways.
+    Proxied,
+    /// The Service never leads to a gateway.
+    NotUsed,
+}
+
+/// One Service of a function.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceStatus {
+    /// Name of the Service.
+    pub name: String,
+    /// The Service's port that leads to the function's port, if it has one.
+    pub port: Option<u16>,
+    /// The path of new connections.
+    pub state: ServiceState,
+    /// The reason for [`ServiceState::NotUsed`], with its remedy; otherwise empty.
+    pub reason: String,
+}
+
+/// The Services of a function that has asked for them to wake it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FunctionServices {
+    /// The Services, ordered by name.
+    pub all: Vec<ServiceStatus>,
+    /// A mistake that the function's owner has to correct.
+    pub problem: Option<String>,
+    /// The reason why stopping the last pod could lose connections, so that the gateway does not.
+    pub obstacle: Option<String>,
+    /// Services select the function's pods, and none of them can wake it.
+    pub cannot_wake: bool,
+    /// The pods may be stopped at any moment, so requests wait.
+    pub holds_requests: bool,
+}
+
+impl FunctionServices {
+    /// Returns whether the function needs a replica for the callers of its Services, even if it is idle.
+    pub fn needs_replica(&self, replicas_requested: u32) -> bool {
+        self.cannot_wake || self.obstacle.is_some() && replicas_requested > 0
+    }
+
+    /// Returns whether a Service always leads through the gateways.
+    pub fn is_proxied(&self) -> bool {
+        self.all.iter().any(|service| service.state == ServiceState::Proxied)
+    }
+
+    /// Returns whether a Service leads straight to the pods now.
+    pub fn is_direct(&self) -> bool {
+        self.all.iter().any(|service| service.state == ServiceState::Direct)
+    }
+
+    /// Returns whether a Service alternates between the pods and the gateways.
+    pub fn is_switched(&self) -> bool {
+        self.all.iter().any(|service| !matches!(service.state, ServiceState::Proxied | ServiceState::NotUsed))
+    }
+}
+
+/// The connections to a function's pods that bypass the gateways, as the node agents count them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DirectConnections {
+    /// Number of open connections.
+    pub open: u32,
+    /// A pod has had such connections, and its agent has stopped reporting.
+    pub is_unknown: bool,
+    /// The latest callers as `namespace/workload`.
+    pub callers: Vec<String>,
+}
+
+impl DirectConnections {
+    /// Returns whether stopping the function could cut a connection.
+    pub fn is_in_use(&self) -> bool {
+        self.open > 0 || self.is_unknown
+    }
+}

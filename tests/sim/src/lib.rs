@@ -22,6 +22,7 @@ pub mod planted;
 pub mod rng;
 pub mod run;
 pub mod scaling;
+pub mod switches;
 pub mod trace;
 pub mod workload;
 pub mod world;

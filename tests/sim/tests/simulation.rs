@@ -6,5 +6,6 @@ mod simulation {
     mod limits;
     mod planted;
     mod scaling;
+    mod switches;
     mod trace;
 }

@@ -44,6 +44,7 @@ mod e2e {
     mod runbooks;
     mod scaling;
     mod service_urls;
+    mod services;
     mod tenants;
     mod volumes;
     mod walkthrough;

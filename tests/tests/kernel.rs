@@ -11,6 +11,7 @@ mod kernel {
     mod network;
 
     mod churn;
+    mod connections;
     mod forged;
     mod freezing;
     mod guard;

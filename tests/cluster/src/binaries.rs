@@ -47,6 +47,9 @@ impl Binaries {
             if cni().is_none() {
                 missing.push("containernetworking-plugins");
             }
+            if super::node::uses_iptables() {
+                missing.extend(packages::missing(&[("iptables", "iptables")]));
+            }
             missing
         })?;
         for name in KUBERNETES {

@@ -233,6 +233,11 @@ pub(crate) fn kubectl(dir: &ClusterDir, arguments: &[&str]) -> Result<String> {
 pub(crate) fn remove(dir: &ClusterDir) -> Result<()> {
     cgroups::remove()?;
     network::remove()?;
+    let has_iptables =
+        |(_, process): &(_, ClusterProcess)| process.command.iter().any(|it| it == "--proxy-mode=iptables");
+    if processes::all(dir).is_ok_and(|all| all.iter().any(has_iptables)) {
+        network::remove_iptables_rules()?;
+    }
     dir.clear()?;
     if let Some(record) = MachineRecord::read()? {
         for (name, value) in &record.settings {

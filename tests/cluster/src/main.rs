@@ -268,6 +268,8 @@ fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: 
         tests.env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?);
         let api_server = processes::find(dir, control_plane::API_SERVER)?;
         tests.env("SLIMFAAS_APISERVER_PID", api_server.id.to_string());
+        let proxies = processes::all(dir)?.into_iter().filter(|(name, _)| name.ends_with("-kube-proxy"));
+        tests.env("SLIMFAAS_PROXY_PIDS", proxies.map(|(_, it)| it.id.to_string()).collect::<Vec<_>>().join(","));
         if let Some(reason) = no_agent {
             tests.env("SLIMFAAS_NO_AGENT", reason);
         }

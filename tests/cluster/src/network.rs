@@ -108,6 +108,11 @@ done\n"
     shell(&script)
 }
 
+/// Removes the chains of kube-proxy's iptables mode from this machine.
+pub(crate) fn remove_iptables_rules() -> Result<()> {
+    shell("for tool in iptables ip6tables; do $tool-save | grep -v KUBE- | $tool-restore; done")
+}
+
 fn shell(script: &str) -> Result<()> {
     run(Command::new("sh").args(["-ec", script])).context("cannot configure the network")
 }

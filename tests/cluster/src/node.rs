@@ -166,6 +166,11 @@ imageGCLowThresholdPercent: 99
     )
 }
 
+/// Returns whether `SLIMFAAS_PROXY_MODE` asks for kube-proxy's iptables mode.
+pub(crate) fn uses_iptables() -> bool {
+    std::env::var_os("SLIMFAAS_PROXY_MODE").is_some_and(|mode| mode == "iptables")
+}
+
 pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Vec<String> {
     // A limit of 0 leaves the machine's connection tracking unchanged.
     words(&format!(
@@ -173,7 +178,7 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         --kubeconfig={kubeconfig}
         --hostname-override={name}
         --cluster-cidr={POD_NETWORK}
-        --proxy-mode=nftables
+        --proxy-mode={mode}
         --healthz-bind-address={address}:10256
         --metrics-bind-address={address}:10249
         --oom-score-adj=0
@@ -181,6 +186,7 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0",
         proxy = binaries.kubernetes("kube-proxy"),
+        mode = if uses_iptables() { "iptables" } else { "nftables" },
         kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
         address = node.address(),

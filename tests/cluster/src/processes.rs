@@ -24,7 +24,7 @@ pub(crate) struct ClusterProcess {
     pub(crate) id: u32,
     /// Start time in clock ticks since boot.
     start: u64,
-    command: Vec<String>,
+    pub(crate) command: Vec<String>,
 }
 
 impl ClusterProcess {

@@ -10,14 +10,17 @@ use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use slimfaas_runtime::net::socket_options::{keep_syns, kernel_caller};
 use slimfaas_tests::forge;
+use slimfaas_tests::http1::Connection;
 
 /// Timeout for expected connections and data.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a forged request, which elapses in full when its SYN is dropped.
 const FORGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a call that may wake its function on a busy machine.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(180);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Default)]
@@ -61,6 +64,10 @@ impl Actor {
             ["respond", body] => self.respond(body),
             ["knock", address, millis] => knock(address.parse()?, Duration::from_millis(millis.parse()?)),
             ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
+            // Calls the example function; any failure is an error.
+            ["post", address, count] => post(address.parse()?, count.parse()?),
+            ["grpc", address] => grpc(address.parse()?),
+            ["peer"] => Ok(self.opened.last().context("nothing was opened")?.peer_addr()?.to_string()),
             // A connection, a byte and back: both ends work.
             ["exchange"] => self.exchange(),
             ["echo"] => self.echo(),
@@ -266,6 +273,39 @@ fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
     let mut head = vec![0; 64];
     let len = stream.read(&mut head)?;
     status(&head[..len])
+}
+
+/// Sends `count` requests that no proxy may repeat, on one connection for as long as the server keeps it.
+fn post(address: SocketAddr, count: u32) -> Result<String> {
+    let mut kept = None;
+    for number in 0..count {
+        std::thread::sleep(Duration::from_millis(400) * number.min(1));
+        let mut connection = kept.take().map_or_else(|| Connection::open_within(address, WAKE_TIMEOUT), Ok)?;
+        connection.send("POST /echo HTTP/1.1\r\nhost: function\r\ncontent-length: 4\r\n\r\nping")?;
+        let answer = connection.answer()?;
+        ensure!((answer.status, &*answer.body) == (200, b"ping"), "{} {}", answer.status, answer.text().trim());
+        kept = (answer.header("connection") != Some("close")).then_some(connection);
+    }
+    Ok("answered".to_owned())
+}
+
+/// Makes a gRPC health check on a new HTTP/2 connection.
+fn grpc(address: SocketAddr) -> Result<String> {
+    use http_body_util::{BodyExt as _, Full};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    let call = async {
+        let stream = TokioIo::new(tokio::net::TcpStream::connect(address).await?);
+        let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
+        let _driver = tokio::spawn(connection);
+        let request = http::Request::post("http://function/grpc.health.v1.Health/Check");
+        let request = request.header("content-type", "application/grpc").header("te", "trailers");
+        let response = sender.send_request(request.body(Full::new(&[0_u8; 5][..]))?).await?;
+        let (status, body) = (response.status(), response.into_body().collect().await?);
+        ensure!(body.trailers().and_then(|all| all.get("grpc-status")).is_some_and(|code| code == "0"), "{status}");
+        Ok("answered".to_owned())
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async { tokio::time::timeout(WAKE_TIMEOUT, call).await })?
 }
 
 fn request(path: &str, forwarded: &str) -> String {

@@ -26,9 +26,9 @@ pub(super) struct Agents {
 
 impl Agents {
     /// Installs agents with these chart values, and with [`NO_HOLD`]. Returns `None` if the test is skipped.
-    pub(super) fn install(test: &str, values: &[&str]) -> Result<Option<Self>> {
+    pub(super) fn install(test: &str, access: ClusterAccess, values: &[&str]) -> Result<Option<Self>> {
         let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
-        let Some(cluster) = Cluster::for_test(test, ClusterAccess::Agents) else { return Ok(None) };
+        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
         let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", test, error)) else {
             return Ok(None);
         };

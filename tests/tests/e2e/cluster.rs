@@ -33,6 +33,8 @@ pub(super) enum ClusterAccess {
     Agents,
     /// The test disrupts the control plane and runs alone.
     Exclusive,
+    /// The test has its access through another connection.
+    Held,
 }
 
 impl ClusterAccess {
@@ -46,6 +48,7 @@ impl ClusterAccess {
             Self::Shared => cluster.lock_shared()?,
             Self::Agents => agents.lock().and_then(|()| cluster.lock_shared())?,
             Self::Exclusive => cluster.lock()?,
+            Self::Held => {}
         }
         Ok([agents, cluster])
     }
@@ -177,6 +180,7 @@ fn collection_path(namespace: &str, kind: &str) -> String {
     let kind = kind.trim_end_matches('s').to_lowercase();
     let api = match kind.as_str() {
         "daemonset" | "deployment" | "statefulset" => "apis/apps/v1",
+        "endpointslice" => "apis/discovery.k8s.io/v1",
         "event" => "apis/events.k8s.io/v1",
         "horizontalpodautoscaler" => "apis/autoscaling/v2",
         "job" => "apis/batch/v1",

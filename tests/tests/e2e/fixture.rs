@@ -57,8 +57,13 @@ impl Fixture {
 
     /// Like [`Self::empty`], and installs node agents with these chart values.
     pub(super) fn with_agents(test: &str, values: &[&str]) -> Result<Option<Self>> {
-        let Some(agents) = Agents::install(test, values)? else { return Ok(None) };
-        let Some(mut fixture) = Self::empty(test, ClusterAccess::Shared)? else { return Ok(None) };
+        Self::with_agents_and(ClusterAccess::Agents, test, values)
+    }
+
+    /// Like [`Self::with_agents`], with this access to the cluster.
+    pub(super) fn with_agents_and(access: ClusterAccess, test: &str, values: &[&str]) -> Result<Option<Self>> {
+        let Some(agents) = Agents::install(test, access, values)? else { return Ok(None) };
+        let Some(mut fixture) = Self::empty(test, ClusterAccess::Held)? else { return Ok(None) };
         fixture.agents = Some(agents);
         Ok(Some(fixture))
     }

@@ -21,6 +21,8 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
     ("kube-scheduler", "kubernetes-server=1.34.3", "kube-scheduler"),
     ("kubectl", "kubernetes-client=1.34.3", "kubectl"),
     ("kubelet", "kubernetes-node=1.34.3", "kubelet"),
+    ("postgres", "postgresql=18.6", "postgres"),
+    ("redis-server", "redis-server=8.8.0", "redis-server"),
     ("traefik", "traefik=3.7.1", "traefik"),
 ];
 

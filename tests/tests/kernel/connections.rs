@@ -1,0 +1,158 @@
+//! The agent counts the direct connections of functions, and redirects those for sleeping ones.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use slimfaas_model::agent::PodConnections;
+use slimfaas_tests::api_server::pod;
+
+use super::actor::Actor;
+use super::agent::{AgentSetup, container, wait};
+use super::fixture::{Fixture, with_fixture};
+use super::gateway::FakeGateway;
+use super::network::Network;
+
+const POD: &str = "127.0.0.2:8080";
+const SERVICE: &str = "127.0.0.3:80";
+const GATEWAY: &str = "127.0.0.1:20017";
+
+/// A node with a pod of the public function `shop/orders`, and the gateway that serves it.
+struct CountingNode {
+    setup: AgentSetup,
+    network: Network,
+    gateway: FakeGateway,
+}
+
+impl CountingNode {
+    fn new(fixture: &Fixture) -> Result<Self> {
+        let (setup, gateway) = (AgentSetup::new(fixture.cgroup("node")?)?, FakeGateway::start()?);
+        setup.add_gateway(gateway.address);
+        Ok(Self { setup, network: fixture.network("n")?, gateway })
+    }
+
+    /// Starts a process in the pod of `namespace/name`.
+    fn start(&self, workload: &str) -> Result<Actor> {
+        let (namespace, name) = workload.split_once('/').context("the workload has no namespace")?;
+        let uid = format!("{namespace:0<18}{name:0<18}");
+        let mut pod = pod(&uid, namespace, "StatefulSet", name);
+        pod["spec"]["serviceAccountName"] = name.into();
+        if name == "orders" {
+            pod["metadata"]["annotations"] =
+                json!({"SlimFaas/Function": "true", "SlimFaas/ExcludeDeploymentsFromWake": "backup, crawler.tools"});
+            pod["status"]["podIP"] = POD.parse::<SocketAddr>()?.ip().to_string().into();
+        }
+        self.setup.api.add_object("pods", pod);
+        Actor::start(&self.network.name, &container(&self.setup.node, &uid)?)
+    }
+
+    /// Waits until the latest report on the function's pod satisfies `holds`.
+    fn wait_report(&self, what: &str, holds: impl Fn(&PodConnections) -> bool) -> Result<()> {
+        let latest = || self.gateway.reports().pop()?.connections.pop();
+        wait(what, || Ok(latest().is_some_and(|report| holds(&report)))).with_context(|| format!("{:?}", latest()))
+    }
+}
+
+#[test]
+fn direct_connections_are_counted_however_they_end() {
+    with_fixture("direct_connections_are_counted", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let (mut server, mut web) = (node.start("shop/orders")?, node.start("shop/web")?);
+        let mut agent = node.setup.start_agent_with(&[])?;
+        for listen in ["listen-plainly 127.0.0.2:8080", "listen-multipath 0.0.0.0:8081", "listen-plainly [::]:8082"] {
+            let address = format!("127.0.0.2:{}", server.send(listen)?);
+            ensure!(web.send(&format!("connect {address}"))? == "connected");
+            server.send("accept")?;
+            node.wait_report(listen, |report| report.open == 1 && report.callers == ["shop/web"])?;
+            server.send("close")?;
+            web.send("close")?;
+            node.wait_report("both have closed it", |report| report.open == 0)?;
+        }
+        // Connections that are reset, and others that are never accepted.
+        web.send("measure 127.0.0.2:8082 500")?;
+        (0..3).try_for_each(|_| web.send("connect [::1]:8082").map(drop))?;
+        node.wait_report("only the open ones count", |report| report.open == 3)?;
+        agent.terminate(std::time::Duration::from_secs(60))?;
+        web.send("connect 127.0.0.2:8082")?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the count outlives the agent", |report| report.open == 4)?;
+        drop(server);
+        node.wait_report("the server has died", |report| report.open == 0)
+    });
+}
+
+#[test]
+fn probes_scrapes_gateways_replicas_and_excluded_callers_do_not_count() {
+    with_fixture("probes_and_scrapes_do_not_count", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut server = node.start("shop/orders")?;
+        server.send(&format!("listen-plainly {POD}"))?;
+        let names = ["monitoring/prometheus", "faas/slimfaas", "shop/orders", "shop/backup", "tools/crawler"];
+        let mut passive = names.into_iter().map(|name| node.start(name)).collect::<Result<Vec<_>>>()?;
+        passive.push(Actor::start(&node.network.name, &node.setup.node)?);
+        let mut outside = Actor::start(&node.network.name, &fixture.cgroup("outside")?)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the pod is reported", |report| report.version == 0)?;
+        for caller in passive.iter_mut().chain([&mut outside]) {
+            ensure!(caller.send(&format!("connect {POD}"))? == "connected");
+        }
+        node.wait_report("only the last one counts", |report| {
+            report.open == 1 && report.callers == ["an unidentified client"]
+        })
+    });
+}
+
+fn slice(is_ready: bool, closing: &Value) -> Value {
+    json!({
+        "metadata": {
+            "uid": "slice", "name": "slimfaas-orders", "namespace": "shop", "labels": {"kubernetes.io/service-name": "orders"},
+            "annotations": {"slimfaas.io/function": "orders", "slimfaas.io/pod-port": "8080", "slimfaas.io/closing": closing},
+        },
+        "addressType": "IPv4", "ports": [{"name": "", "port": 20_017}],
+        "endpoints": [{"addresses": ["127.0.0.1"], "conditions": {"ready": is_ready}}],
+    })
+}
+
+/// Returns the address that a connection to `to` has reached.
+fn reached(from: &mut Actor, to: &str) -> Result<String> {
+    let outcome = from.send(&format!("connect {to}"))?;
+    if outcome == "connected" { from.send("peer") } else { Ok(outcome) }
+}
+
+#[test]
+fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
+    with_fixture("a_confirmed_redirect_is_in_force", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let (mut replica, mut gateway) = (node.start("shop/orders")?, node.start("faas/slimfaas")?);
+        let (mut web, mut kubelet) =
+            (node.start("ingress/traefik")?, Actor::start(&node.network.name, &node.setup.node)?);
+        let mut unknown = Actor::start(&node.network.name, &container(&node.setup.node, &"f".repeat(36))?)?;
+        replica.send(&format!("listen-plainly {POD}"))?;
+        gateway.send(&format!("listen {GATEWAY}"))?;
+        let spec = json!({"selector": {"app": "orders"}, "clusterIPs": ["127.0.0.3"], "ports": [{"port": 80}]});
+        let service = json!({"metadata": {"uid": "service", "name": "orders", "namespace": "shop"}, "spec": spec});
+        node.setup.api.add_object("services", service);
+        let agent = node.setup.start_agent_with(&[])?;
+        let close = |id: u64| {
+            node.setup.api.add_object("endpointslices", slice(true, &id.to_string().into()));
+            wait("the closing is confirmed", || {
+                Ok(node.gateway.reports().pop().is_some_and(|report| report.closings == [id]))
+            })
+        };
+        close(7)?;
+        for (caller, to, expected) in [(0, SERVICE, GATEWAY), (0, POD, GATEWAY), (0, "127.0.0.3:81", "refused")]
+            .into_iter()
+            .chain([(0, "[::ffff:127.0.0.3]:80", "[::ffff:127.0.0.1]:20017"), (1, POD, POD), (1, SERVICE, GATEWAY)])
+            .chain([(2, POD, POD), (3, POD, POD), (3, SERVICE, "refused"), (4, POD, POD)])
+        {
+            let callers = [&mut web, &mut kubelet, &mut replica, &mut gateway, &mut unknown];
+            let found = reached(callers[caller], to)?;
+            ensure!(found == expected, "caller {caller} to {to}: {found}");
+        }
+        node.setup.api.add_object("endpointslices", slice(false, &"".into()));
+        wait("standby ends the redirect", || Ok(reached(&mut web, SERVICE)? == "refused"))?;
+        close(8)?;
+        agent.kill()?;
+        wait("the redirect expires", || Ok(reached(&mut web, SERVICE)? == "refused"))
+    });
+}

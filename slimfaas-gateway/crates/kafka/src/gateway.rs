@@ -28,8 +28,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Retention of a record's idempotency key. It outlasts a restart and a rebalance, after which records are sent again.
-const KEY_RETENTION_SECS: u32 = 120;
+/// Retention of a record's idempotency key. Uncommitted records are sent again after a restart, which the kubelet may
+/// delay by five minutes, and only when the backlogs of other partitions leave them a turn.
+const KEY_RETENTION_SECS: u32 = 600;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -1,6 +1,6 @@
 //! Lets Services wake their functions; `docs/services.md` describes the behaviour.
 //!
-//! Every gateway follows the [`slice`]s, and publishes their ports and states in the table. The leader also writes
+//! Every gateway follows the EndpointSlices, and publishes their ports and states in the table. The leader also writes
 //! them, as each function's [`Switch`] decides, and lets the scaler stop the last pod only after a closing.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 import { pauseButton, routeName, wakeButton } from "./actions.js";
 import { sleepChart, timeOf, waterfall } from "./charts.js";
 import { make, symbol } from "./dom.js";
-import { age, ago, bytes, count, duration, isKnown, number, plural, rate, tidy, time } from "./format.js";
+import { age, ago, bytes, count, duration, isKnown, number, plural, rate, resources, tidy, time } from "./format.js";
 import { logView } from "./logs.js";
 import { facts, plainTable, section } from "./table.js";
 
@@ -36,6 +36,7 @@ export function showDetails(context, one, view, back) {
     make("p.axis-row", { "aria-hidden": "true" },
       [age(time), age(time / 2), "now"].map((text) => make("span", text))),
     section("replicas", "Replicas", `${one.NumberReady} of ${one.NumberRequested} ready`, replicas(one)),
+    section("saved", "Requests saved", "", one.SavedRequests && make("p", `${resources(one.SavedRequests)} are free for other pods.`)),
     section("services", "Services", "", services(one)),
     section("start", "Last cold start", start && startNote(start), start && waterfall(start)),
     section("queue", "Queue", one.Queue?.Paused && "paused", one.Queue && queue(context, one)),

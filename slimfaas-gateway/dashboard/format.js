@@ -20,6 +20,11 @@ export function bytes(value) {
   return `${number(value / 1024 ** power)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
+/** Formats CPU and memory requests, omitting zeros. */
+export const resources = ({ CpuMillis, MemoryBytes }) =>
+  [CpuMillis && (CpuMillis < 1000 ? `${CpuMillis}m\u00a0CPU` : plural(CpuMillis / 1000, "CPU")), MemoryBytes && bytes(MemoryBytes)]
+    .filter(Boolean).join(", ");
+
 export function duration(milliseconds) {
   if (!isKnown(milliseconds)) return NONE;
   if (milliseconds < 1000) return `${milliseconds < 9.95 ? number(milliseconds) : Math.round(milliseconds)}\u00a0ms`;

@@ -4,7 +4,7 @@ import { wakeButton } from "./actions.js";
 import { sleepChart, sparkline, timeOf } from "./charts.js";
 import { showDetails } from "./details.js";
 import { lazy, make, patch, symbol } from "./dom.js";
-import { age, count, duration, isKnown, number, percent, plural, rate, tidy } from "./format.js";
+import { age, count, duration, isKnown, number, percent, plural, rate, resources, tidy } from "./format.js";
 
 const STATES = { Attention: "Needs attention", Starting: "Starting", Awake: "Awake", Asleep: "Asleep" };
 /** Initial rows per group, and rows added by *Show more*. Every row may change each second. */
@@ -115,7 +115,8 @@ function summaryCells(sum) {
     cell("Duration, p95", duration(sum.P95Milliseconds), plural(sum.ColdStarts, "cold start")),
     cell("Errors", percent(hasTraffic ? sum.ErrorRatio : 0), `${number(sum.Errors)} in the last minute`),
     cell("Queued", number(sum.Queued), isKnown(sum.OldestSeconds) ? `oldest: ${age(sum.OldestSeconds)}` : dead),
-    cell("Saved in 24 h", `${number(sum.SavedPodHours)} pod-hours`, `${percent(sum.AsleepRatio)} asleep`),
+    cell("Saved in 24 h", `${number(sum.SavedPodHours)} pod-hours`, [`${percent(sum.AsleepRatio)} asleep`,
+      sum.SavedRequests && make("div", `now ${resources(sum.SavedRequests)}`)]),
   ];
 }
 

@@ -1,5 +1,4 @@
-//! Benchmarks on Kubernetes: `cargo xtask cluster compare hpa` and `cargo xtask cluster compare cold-starts`. They use
-//! the fixtures of the e2e suite.
+//! Benchmarks on Kubernetes: `cargo xtask cluster compare`. They use the fixtures of the e2e suite.
 #![expect(clippy::disallowed_methods, reason = "benchmarks use the environment, the clock and sockets directly")]
 #![expect(dead_code, reason = "the e2e suite uses more of the shared modules")]
 
@@ -20,11 +19,14 @@ mod functions;
 mod applications;
 #[path = "cluster/hpa.rs"]
 mod hpa;
+#[path = "cluster/services.rs"]
+mod services;
 
 fn main() -> anyhow::Result<()> {
     match std::env::args().nth(1).as_deref() {
         Some("hpa") => hpa::compare(),
         Some("cold-starts") => applications::compare(),
-        _ => anyhow::bail!("expected the argument hpa or cold-starts: run cargo xtask cluster compare"),
+        Some("services") => services::compare(),
+        _ => anyhow::bail!("expected the argument hpa, cold-starts or services: run cargo xtask cluster compare"),
     }
 }

@@ -42,7 +42,7 @@ const EVERYTHING: &[&str] = &[
     "persistence.storageClass=fast,persistence.size=5Gi,persistence.whenDeleted=Delete",
     "peerKey.existingSecret=mine",
     "podSecurityContext.runAsUser=1000810000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
-    "ignoreAgent=true,services.enabled=true,services.ports=10000-10099",
+    "ignoreAgent=true,services.enabled=true,services.ports=10000-10099,releaseRequests.enabled=true",
     "kafka.enabled=true,kafka.replicas=2,kafka.image.tag=dev,kafka.resources.limits.memory=64Mi",
     "kafka.extraEnv[0].name=Kafka__BootstrapServers,kafka.extraEnv[0].value=kafka:9092",
     "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
@@ -132,7 +132,7 @@ fn every_kustomization_builds() -> Result<()> {
         .iter()
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
-    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift services";
+    let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift release-requests services";
     let expected = overlays.split(' ').map(|name| format!("kustomize/overlays/{name}")).chain(
         ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
             .map(str::to_owned),
@@ -245,9 +245,14 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
 fn the_chart_installs_the_overlays_of_optional_features() -> Result<()> {
     let test = "the_chart_installs_the_overlays_of_optional_features";
     let Some(renderer) = renderer(test) else { return Ok(()) };
-    for name in ["kafka", "monitoring", "services"] {
+    for (name, value) in [
+        ("kafka", "kafka"),
+        ("monitoring", "monitoring"),
+        ("services", "services"),
+        ("release-requests", "releaseRequests"),
+    ] {
         let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(name))?)?;
-        let installed = objects(&renderer.chart("default", &[&format!("{name}.enabled=true")])?)?;
+        let installed = objects(&renderer.chart("default", &[&format!("{value}.enabled=true")])?)?;
         assert_same(&without_labels(installed)?, &without_labels(overlay)?);
     }
     Ok(())
@@ -522,6 +527,11 @@ fn permissions_are_exactly_these() -> Result<()> {
         {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch", "create", "patch", "delete"]},
         {"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["rolebindings"], "resourceNames": ["slimfaas-services"], "verbs": ["get"]},
     ]);
+    let resize = json!([
+        {"apiGroups": [""], "resources": ["pods/resize"], "verbs": ["patch"]},
+        {"apiGroups": [""], "resources": ["pods/eviction"], "verbs": ["create"]},
+    ]);
+    let optional = json!({"slimfaas-services": services, "slimfaas-resize": resize});
     let own = Value::from([&everywhere[..], &local[..], &key[..]].concat());
     let with_own_key = Value::from([&everywhere[..], &local[..]].concat());
     let mut others = 0;
@@ -531,8 +541,8 @@ fn permissions_are_exactly_these() -> Result<()> {
         }
         for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {
             assert_eq!(role["kind"], "Role", "{name}");
-            if role["metadata"]["name"] == "slimfaas-services" {
-                assert_eq!(role["rules"], services, "{name}");
+            if let Some(rules) = role["metadata"]["name"].as_str().and_then(|name| optional.get(name)) {
+                assert_eq!(&role["rules"], rules, "{name}");
                 continue;
             }
             let is_own = role["metadata"]["namespace"] == "default";

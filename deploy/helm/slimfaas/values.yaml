@@ -81,6 +81,12 @@ services:
   enabled: false
   ports: 20000-21999
 
+# Frozen pods with SlimFaas/ReleaseRequests release this percentage of their CPU and memory requests (docs/freezing.md).
+# The gateway then resizes and evicts pods.
+releaseRequests:
+  enabled: false
+  percent: 80
+
 # The Kafka connector: records of topics call functions (docs/kafka.md).
 kafka:
   enabled: false

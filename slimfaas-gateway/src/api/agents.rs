@@ -57,7 +57,7 @@ pub(super) async fn serve(api: &Api, mut request: OwnRequest<'_>) -> Result<Resp
 
 /// Records a pod's state. Returns whether it may be frozen or stay so, or `None` if this gateway does not serve it.
 fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
-    let PodReport { namespace, function, pod, state } = report;
+    let PodReport { namespace, function, pod, state, working_set } = report;
     let view = api.table.view();
     let function = view.function(&FunctionId::new(&namespace, &function))?;
     if !function.pods.iter().any(|known| *known.name == *pod) {
@@ -67,6 +67,7 @@ fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
     if function.live.freezing.report(&pod, state, now) {
         api.scaler.notify(function);
     }
+    function.live.freezing.report_working_set(&pod, working_set);
     Some(match function.live.freezing.may_freeze() {
         MayFreeze::No => false,
         MayFreeze::Keep => is_frozen,

@@ -6,6 +6,7 @@ use http::Response;
 use serde::Serialize;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
@@ -32,6 +33,9 @@ struct Status<'a> {
     /// Ready replicas that are frozen, if freezing is enabled for the function.
     #[serde(skip_serializing_if = "Option::is_none")]
     number_frozen: Option<u32>,
+    /// CPU and memory requests that frozen pods have released.
+    #[serde(skip_serializing_if = "Resources::is_zero")]
+    released_requests: Resources,
     /// The external autoscaler that sets the replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     scaled_by: Option<String>,
@@ -62,6 +66,7 @@ impl<'a> Status<'a> {
             name: &function.id.name,
             wanted_replicas: function.spec.scales_by_demand().map(|_| function.live.wanted.load(Ordering::Relaxed)),
             number_frozen: function.spec.freeze_for.map(|_| function.frozen_pods().frozen),
+            released_requests: function.resources.released,
             scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
             services: &function.services.all,
             connections: function.live.direct.last_use().map(|_| direct.open),

@@ -254,6 +254,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         peer_port: config.peer.port,
         shares_key: config.peer.key_file.is_none(),
         service_ports: config.service_ports.clone(),
+        release_percent: config.release_percent,
     };
     let cluster = KubeCluster::connect(options, Arc::clone(&table)).await?;
     let pod = match &config.store_directory {

@@ -87,6 +87,7 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             peer_port: 1,
             shares_key: false,
             service_ports: None,
+            release_percent: 0,
         };
         let cluster = KubeCluster::connect(options, Table::new(NAMESPACE)).await?;
         let (_trigger, end) = drain::channel();

@@ -29,7 +29,7 @@ use layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NODES_MAX};
 use xtask::binaries::Build;
 use xtask::cargo::{cargo, target_dir};
 use xtask::interrupts;
-use xtask::packages::path_variable;
+use xtask::packages::{self, path_variable};
 use xtask::terminal::{Colour, exit_code, failure, line, paint, progress};
 
 /// Time between SIGTERM and SIGKILL when a process is stopped.
@@ -104,6 +104,8 @@ enum ClusterComparison {
     ColdStarts,
     /// KEDA and a HorizontalPodAutoscaler, each beside the gateway: replica changes and failed requests
     Keda,
+    /// The throughput of a Service without SlimFaas, compared with that of an awake function
+    Services,
 }
 
 /// Optional components of a cluster.
@@ -224,6 +226,10 @@ fn compare(dir: &ClusterDir, comparison: ClusterComparison) -> Result<bool> {
     let (arguments, build, addons) = match comparison {
         ClusterComparison::Hpa => ("test --bench cluster -- hpa", Build::Dist, Addons::MetricsServer),
         ClusterComparison::ColdStarts => ("test --bench cluster -- cold-starts", Build::Release, Addons::None),
+        ClusterComparison::Services => {
+            packages::install("the benchmark needs them", || packages::missing(&[("wrk", "wrk"), ("curl", "curl")]))?;
+            ("test --bench cluster -- services", Build::Release, Addons::None)
+        }
         ClusterComparison::Keda => ("test --test e2e -- keda:: --ignored", Build::Dist, Addons::MetricsServerAndKeda),
     };
     let mut command = cargo(&arguments.split(' ').collect::<Vec<_>>());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use slimfaas_tests::http1::{Answer, Connection};
+use slimfaas_tests::manifests::Renderer;
 use slimfaas_tests::process::Scratch;
 use slimfaas_tests::report;
 
@@ -79,13 +80,24 @@ impl Fixture {
     }
 
     /// Installs a gateway into the namespace and waits until its Service works.
-    pub(super) fn with_gateway(mut self, install: &Install<'_>) -> Result<Self> {
+    pub(super) fn with_gateway(self, install: &Install<'_>) -> Result<Self> {
         self.apply(&self.render(install)?)?;
+        self.wait_serving(install.replicas)
+    }
+
+    /// Like [`Self::with_gateway`], from the Helm chart with these further values.
+    pub(super) fn with_chart(self, replicas: u32, values: &str) -> Result<Self> {
+        let values = format!("image.tag=dev,image.pullPolicy=Never,replicas={replicas},{values}");
+        Renderer::find()?.install(&self.namespace, &[&values])?;
+        self.wait_serving(replicas)
+    }
+
+    fn wait_serving(mut self, replicas: u32) -> Result<Self> {
         self.address = self.service_address("slimfaas", 5000)?;
         if let Some(agents) = &self.agents {
             agents.wait_ready().with_context(|| agents.logs())?;
         }
-        self.wait_ready("slimfaas", install.replicas)?;
+        self.wait_ready("slimfaas", replicas)?;
         wait("kube-proxy routes to the gateway", TIMEOUT, || Ok((self.call("/ready")?.status == 200).then_some(())))?;
         Ok(self)
     }

@@ -22,14 +22,8 @@ const IDLE: &str = "SlimFaas/TimeoutSecondBeforeSetReplicasMin";
 
 /// Installs agents, and the chart with Services. Returns `None` if the test is skipped.
 fn install(test: &str, access: ClusterAccess, replicas: u32) -> Result<Option<Fixture>> {
-    let Some(mut fixture) = Fixture::with_agents_and(access, test, &[])? else { return Ok(None) };
-    let values = format!("image.tag=dev,image.pullPolicy=Never,services.enabled=true,replicas={replicas}");
-    Renderer::find()?.install(&fixture.namespace, &[&values])?;
-    fixture.address = fixture.service_address("slimfaas", 5000)?;
-    fixture.agents().wait_ready().with_context(|| fixture.logs())?;
-    fixture.wait_ready("slimfaas", replicas)?;
-    wait("kube-proxy routes to the gateway", TIMEOUT, || Ok((fixture.call("/ready")?.status == 200).then_some(())))?;
-    Ok(Some(fixture))
+    let fixture = Fixture::with_agents_and(access, test, &[])?;
+    fixture.map(|fixture| fixture.with_chart(replicas, "services.enabled=true")).transpose()
 }
 
 /// Deploys a workload with a Service of its name, and returns the address of that. `spec` amends the Service.

@@ -99,6 +99,9 @@ spec:
             {{- if .Values.services.enabled }}
             - {name: SlimFaas__Services__Ports, value: {{ .Values.services.ports | quote }}}
             {{- end }}
+            {{- if .Values.releaseRequests.enabled }}
+            - {name: SlimFaas__ReleaseRequests__Percent, value: {{ .Values.releaseRequests.percent | quote }}}
+            {{- end }}
             {{- include "slimfaas.checkHosts" . }}
             {{- with .Values.functionDomains }}
             - {name: SlimFaas__FunctionDomains, value: {{ join "," . | quote }}}

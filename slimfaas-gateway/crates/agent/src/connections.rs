@@ -36,6 +36,7 @@ pub(crate) fn report(
         function: pod.owner.name.to_string(),
         pod: pod.name.to_string(),
         open: open(counts.direct),
+        passive: Some(open(counts.passive)),
         version: counts.used_at,
         idle_ms: now.saturating_sub(used_at).as_millis().try_into().unwrap_or(u64::MAX),
         callers: callers.into_iter().take(CALLERS_MAX).map(|(caller, _)| name(caller)).collect(),

@@ -217,6 +217,8 @@ struct ManagedPod {
     plan: FreezePlan,
     due: Instant,
     page_out: Option<PageOut>,
+    /// Working set in bytes at the last poll, if the pod was paged out.
+    working_set: Option<u64>,
 }
 
 /// A page-out on a thread of its own.
@@ -290,6 +292,10 @@ impl FreezerWorker {
             self.watched = self.polled;
         }
         self.pods.values_mut().filter(|pod| pod.is_stuck).for_each(ManagedPod::thaw);
+        for pod in self.pods.values_mut() {
+            let paged_out = pod.containers.as_ref().filter(|_| pod.plan.state() == FreezeState::PagedOut);
+            pod.working_set = paged_out.and_then(|containers| containers.working_set());
+        }
         for pod in self.pods.values_mut().filter(|pod| pod.plan.is_frozen()) {
             let processes = pod.containers.as_ref().map(|containers| containers.first_processes()).unwrap_or_default();
             if processes.into_iter().any(|process| containers::has_pending_stop_signal(&self.settings.proc, process)) {
@@ -351,6 +357,7 @@ impl ManagedPod {
             plan: FreezePlan::default(),
             due: clock::now(),
             page_out: None,
+            working_set: None,
         }
     }
 
@@ -523,6 +530,7 @@ impl ManagedPod {
             namespace: owner.namespace.to_string(),
             function: owner.name.to_string(),
             pod: self.candidate.pod.name.to_string(),
+            working_set: self.working_set.filter(|_| state == FreezeState::PagedOut),
             state,
         }
     }

@@ -320,7 +320,8 @@ mod tests {
         let (one, two, hostile) = (gateway("shop", "one"), gateway("shop", "two"), gateway("bank", "hostile"));
         link.publish(NodeFacts { gateways: vec![one.clone(), two.clone(), hostile.clone()], ..NodeFacts::default() });
         let state = FreezeState::Awake;
-        let pod = PodReport { namespace: "shop".into(), function: "f".into(), pod: "f-1".into(), state };
+        let pod =
+            PodReport { namespace: "shop".into(), function: "f".into(), pod: "f-1".into(), state, working_set: None };
         let pods = [(Arc::from("uid"), pod)];
         for (gateway, vote, expected) in [
             (&hostile, Some(true), false),

@@ -4,6 +4,7 @@
 //! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
 //! while the API server is unavailable, the last known state stays in use. `failure` explains failed starts.
 //! `port` chooses the port that receives calls, from a pod and its `services`, and `switches` lets these wake functions.
+//! `resizer` releases the `requests` of frozen pods.
 
 mod autoscalers;
 mod events;
@@ -18,6 +19,8 @@ mod pod;
 mod port;
 mod rbac;
 mod readiness;
+mod requests;
+mod resizer;
 mod scale;
 mod services;
 mod serving;
@@ -79,6 +82,8 @@ pub struct KubeOptions {
     pub shares_key: bool,
     /// Ports for the Services of functions; `None` if no Service may lead to the gateways.
     pub service_ports: Option<RangeInclusive<u16>>,
+    /// Percentage of their requests that frozen pods may release; 0 if the gateways may not resize pods.
+    pub release_percent: u8,
 }
 
 /// The functions of the watched namespaces. No watch starts before [`KubeCluster::run`].
@@ -123,7 +128,7 @@ impl KubeCluster {
         Ok(Arc::new(Self {
             client,
             table,
-            index: Mutex::new(Index::new(options.templates.clone())),
+            index: Mutex::new(Index::new(options.templates.clone(), options.release_percent)),
             event_sender,
             event_queue: Mutex::new(Some(event_queue)),
             own_workload: Mutex::default(),

@@ -34,6 +34,8 @@ pub const PORT: &str = "SlimFaas/Port";
 pub const APP_PROTOCOL: &str = "SlimFaas/AppProtocol";
 /// Annotation that lets a function's Services wake it.
 pub const WAKE_ON_SERVICE: &str = "SlimFaas/WakeOnService";
+/// Annotation that lets frozen pods release their CPU and memory requests.
+pub const RELEASE_REQUESTS: &str = "SlimFaas/ReleaseRequests";
 /// Annotation of a Service without a selector, which names the function that it leads to.
 pub const SERVICE: &str = "SlimFaas/Service";
 
@@ -142,6 +144,20 @@ const ANNOTATIONS: &[Annotation] = &[
             let last = draft.last.freeze_for.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(NUMBER_MAX));
             let seconds = draft.integer(from, 0..=NUMBER_MAX, last);
             draft.spec.freeze_for = (seconds > 0).then(|| std::time::Duration::from_secs(seconds.into()));
+        },
+    },
+    Annotation {
+        name: RELEASE_REQUESTS,
+        allowed: "`true`, `false`",
+        default: "`false`",
+        doc: "Frozen pods release most of their CPU and memory requests to other pods \
+              ([freezing.md](freezing.md#releasing-requests)).",
+        read: |draft, from| {
+            let is_on = draft.choice(from, BOOLEANS, draft.last.releases_requests);
+            draft.spec.releases_requests = is_on && draft.spec.freeze_for.is_some();
+            if is_on && !draft.spec.releases_requests {
+                draft.problems.push(from.key, "has no effect; set SlimFaas/FreezeSeconds too".to_owned());
+            }
         },
     },
     Annotation {

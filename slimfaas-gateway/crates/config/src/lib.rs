@@ -53,6 +53,8 @@ pub struct Config {
     pub callback_networks: Option<CallbackNetworks>,
     /// Ports on which the gateway accepts connections for functions' Services; `None` disables that.
     pub service_ports: Option<RangeInclusive<u16>>,
+    /// Percentage of their requests that frozen pods may release; 0 disables that.
+    pub release_percent: u8,
     /// Names of further headers that scope an idempotency key, in lower case.
     pub identity_headers: Vec<String>,
     /// Hides the names of private functions and jobs from external callers.

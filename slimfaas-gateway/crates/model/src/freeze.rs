@@ -15,6 +15,9 @@ pub struct PodReport {
     pub pod: String,
     /// Current freezer state of the pod.
     pub state: FreezeState,
+    /// Memory that the pod uses although it is paged out, as the kubelet counts it, in bytes.
+    #[serde(default)]
+    pub working_set: Option<u64>,
 }
 
 /// The freezer state of a pod.

@@ -35,6 +35,7 @@ pub mod percent;
 pub mod problem;
 pub mod quantity;
 pub mod request;
+pub mod resources;
 pub mod schedule;
 pub mod service;
 pub mod spec;

@@ -23,6 +23,8 @@ pub struct FunctionSpec {
     pub idle_timeout: Duration,
     /// Time for which idle pods are kept frozen. `None` disables freezing.
     pub freeze_for: Option<Duration>,
+    /// Frozen pods release most of their CPU and memory requests.
+    pub releases_requests: bool,
     /// Limits on requests in flight, across all gateways.
     pub concurrency: ConcurrencyLimits,
     /// A call to any function counts as a call to this one.
@@ -212,6 +214,7 @@ impl Default for FunctionSpec {
             replicas_at_start: 1,
             idle_timeout: Duration::from_secs(300),
             freeze_for: None,
+            releases_requests: false,
             concurrency: ConcurrencyLimits::default(),
             wakes_with_any: false,
             depends_on: Vec::new(),

@@ -65,6 +65,10 @@ pub(crate) struct ScaleInput<'a> {
     pub expected: Option<ExpectedCall>,
     /// Freeze state of the pods; `None` if freezing is not enabled.
     pub frozen: Option<FrozenPods>,
+    /// A thawed pod does not get its requests back, and has to be replaced.
+    pub has_starved_pod: bool,
+    /// The previous decision was about the extra replica for such a pod.
+    pub was_replacing: bool,
     /// The grace period after a start, or after a scale-up by another client.
     pub grace: Option<GracePeriod>,
     /// Time for which a wake keeps waiting for the function's dependencies.
@@ -125,6 +129,8 @@ pub struct Decision {
     pub frozen_for: Option<Duration>,
     /// Permission to freeze the function's pods.
     pub may_freeze: MayFreeze,
+    /// A replica can be spared for the replacement of a pod without its requests.
+    pub has_surge: bool,
     /// The inactivity timeout that applied.
     pub idle_timeout: Duration,
     /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
@@ -183,6 +189,8 @@ pub enum Reason {
     Triggers,
     /// Calls are periodic, and the next one is due.
     ExpectedCall,
+    /// An extra replica replaces a pod that does not get its requests back, or has done so.
+    Replacement,
 }
 
 impl Reason {
@@ -210,6 +218,7 @@ impl Reason {
             Self::Autoscaler(_) => "autoscaler",
             Self::Triggers => "triggers",
             Self::ExpectedCall => "expected_call",
+            Self::Replacement => "replacement",
         }
     }
 }
@@ -235,37 +244,19 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
     let needed = need.is_some();
     let demand = reading.demand.map(|demand| (demand.replicas.max(floor), demand.because));
     let demand = if needed { demand } else { demand.map(|(_, because)| (reading.replicas_when_unneeded().0, because)) };
-    let autoscaler = reading.autoscaler.filter(|_| requested > 0);
-    let (wanted, reason, lasts) = match (need, autoscaler, demand) {
-        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.replicas_min() > 0 => {
-            (requested, Reason::Autoscaler(autoscaler.clone()), None)
-        }
-        (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
-        (Some(need), None, None) if reading.triggers.is_none() || requested == 0 => {
-            // Replicas above the floor were requested by the owner: they stay while the function is needed.
-            (requested.max(floor), need.reason, Some(need.lasts))
-        }
-        (Some(need), None, demand) => {
-            let by_triggers = reading.triggers.unwrap_or(0);
-            let (wanted, reason) = match demand {
-                Some((wanted, because)) if wanted > by_triggers => (wanted, Reason::Demand(because)),
-                _ => (by_triggers.max(floor), Reason::Triggers),
-            };
-            let is_change = requested > 0 && wanted != requested;
-            (wanted, if is_change { reason } else { need.reason }, Some(need.lasts))
-        }
-        // Metrics keep a function up, or start it.
-        (None, ..) if reading.triggers.is_some_and(|wanted| wanted > reading.replicas_min()) => {
-            (reading.triggers.unwrap_or(0), Reason::Triggers, None)
-        }
-        (None, ..) => reading.frozen_replicas(floor).unwrap_or_else(|| reading.replicas_when_unneeded()),
-    };
+    let (wanted, reason, lasts) = by_use(reading, need, demand, floor);
     let kept = reading.grace.map_or(0, |grace| grace.replicas.min(requested));
     let (wanted, reason) = if wanted < kept { (kept, Reason::RecentStart) } else { (wanted, reason) };
     let stays_up = reading.must_stay_up && wanted == 0;
     let (wanted, reason) = if stays_up { (1, Reason::ServiceObstacle) } else { (wanted, reason) };
     let grace = reading.grace.map(|grace| grace.left);
     let may_freeze = reading.may_freeze(&reason);
+    let is_starved =
+        reading.has_starved_pod && may_freeze == MayFreeze::No && wanted > 0 && reading.autoscaler.is_none();
+    let (wanted, reason) = match is_starved && wanted <= floor {
+        true => (floor.saturating_add(1), Reason::Replacement),
+        false => (wanted, reason),
+    };
     let (needed_for, frozen_for) =
         if reason == Reason::Frozen { (None, lasts) } else { (lasts.and(lasts.max(grace)), None) };
     let awaits_call = (!needed && (wanted < floor || may_freeze == MayFreeze::Yes || reason == Reason::RecentStart))
@@ -290,12 +281,50 @@ pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
         needed_for,
         frozen_for,
         may_freeze,
+        has_surge: is_starved && wanted == requested,
         idle_timeout: reading.idle_timeout(),
         demand,
         scheduled_min: reading.schedule.overrides.replicas_min,
         ..Decision::default()
     };
     if wanted <= requested { decision } else { unless_blocked(reading, decision) }
+}
+
+/// Returns the replicas that the function's use calls for, why, and for how long. A needed function has at least `floor`.
+fn by_use(
+    reading: &ScaleInput<'_>,
+    need: Option<Need>,
+    demand: Option<(u32, DemandSummary)>,
+    floor: u32,
+) -> (u32, Reason, Option<Duration>) {
+    let requested = reading.replicas_requested;
+    match (need, reading.autoscaler.filter(|_| requested > 0), demand) {
+        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.replicas_min() > 0 => {
+            (requested, Reason::Autoscaler(autoscaler.clone()), None)
+        }
+        (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
+        (Some(need), None, None) if reading.was_replacing && requested == floor.saturating_add(1) => {
+            (floor.max(reading.triggers.unwrap_or(0)), Reason::Replacement, Some(need.lasts))
+        }
+        (Some(need), None, None) if reading.triggers.is_none() || requested == 0 => {
+            // Replicas above the floor were requested by the owner: they stay while the function is needed.
+            (requested.max(floor), need.reason, Some(need.lasts))
+        }
+        (Some(need), None, demand) => {
+            let by_triggers = reading.triggers.unwrap_or(0);
+            let (wanted, reason) = match demand {
+                Some((wanted, because)) if wanted > by_triggers => (wanted, Reason::Demand(because)),
+                _ => (by_triggers.max(floor), Reason::Triggers),
+            };
+            let is_change = requested > 0 && wanted != requested;
+            (wanted, if is_change { reason } else { need.reason }, Some(need.lasts))
+        }
+        // Metrics keep a function up, or start it.
+        (None, ..) if reading.triggers.is_some_and(|wanted| wanted > reading.replicas_min()) => {
+            (reading.triggers.unwrap_or(0), Reason::Triggers, None)
+        }
+        (None, ..) => reading.frozen_replicas(floor).unwrap_or_else(|| reading.replicas_when_unneeded()),
+    }
 }
 
 /// Postpones a scale-up while a dependency is not ready or a pod cannot be scheduled.

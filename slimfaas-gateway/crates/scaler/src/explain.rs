@@ -252,6 +252,9 @@ impl ExplainInput<'_> {
         if ready >= requested {
             return None;
         }
+        if self.reason() == Some(&Reason::Replacement) {
+            return Some(format!("{ready} of {requested} replicas are in use{}.", because()));
+        }
         if ready > 0 {
             return Some(format!("{ready} of {requested} replicas are ready, the others start."));
         }
@@ -451,6 +454,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Demand(demand) => demanded(demand),
         Reason::Autoscaler(autoscaler) => format!("{autoscaler} sets its replicas"),
         Reason::Triggers => "its triggers ask for it".to_owned(),
+        Reason::Replacement => "a thawed pod that did not get its requests back is replaced".to_owned(),
         Reason::ExpectedCall => "a request usually comes at this time".to_owned(),
     }
 }

@@ -253,6 +253,7 @@ impl Scaler {
                 }
                 function.live.is_needed.store(decision.replicas > 0, Ordering::Relaxed);
                 function.live.freezing.allow(decision.may_freeze);
+                function.live.freezing.has_surge.store(decision.has_surge, Ordering::Relaxed);
                 let next = decision.next.and_then(|after| now.checked_add(after));
                 self.log_blocked(&function.id, decision, now);
                 let retry = match self.next_step(&function.id, function.replicas_requested, decision, now) {

@@ -63,6 +63,8 @@ struct TrackedFunction {
     first_seen: Tick,
     /// Some dependent was starting at the last decision.
     held: bool,
+    /// The last decision was for [`Reason::Replacement`].
+    was_replacing: bool,
     /// The dependent last seen starting, and when. Its start is a use of this function, though not a call.
     last_held: Option<(Tick, FunctionId)>,
     /// The schedule's outcome and since when it holds; computing it takes microseconds.
@@ -107,6 +109,7 @@ impl ScalePlan {
                 function: Arc::clone(function),
                 first_seen: now,
                 held: false,
+                was_replacing: false,
                 last_held: None,
                 schedule: None,
                 forecast: CallForecast::default(),
@@ -217,6 +220,7 @@ impl ScalePlan {
         let tick = Tick::of(now.at);
         self.functions.known.get_mut(id)?.changes.used(reading.unused_for(), tick);
         let mut decision = decide::decide(&reading);
+        self.functions.known.get_mut(id)?.was_replacing = decision.reason == Reason::Replacement;
         let was_frozen = self.frozen.remove(id);
         if function.spec.depends_on.is_empty() {
             return Some((function, decision));
@@ -375,6 +379,8 @@ impl TrackedFunctions {
             triggers: by_triggers(function),
             expected,
             frozen: function.spec.freeze_for.map(|_| function.live.freezing.read(&function.pods, tick)),
+            has_starved_pod: function.resources.has_starved_pod,
+            was_replacing: self.known.get(&function.id).is_some_and(|memory| memory.was_replacing),
             grace: None,
             pending_wake: None,
         };

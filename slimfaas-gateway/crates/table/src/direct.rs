@@ -64,6 +64,15 @@ impl DirectTraffic {
         read
     }
 
+    /// Returns whether a report that arrived after `since` shows the pod without any connection, and without a direct one
+    /// for `pause`.
+    pub fn is_drained(&self, pod: &str, since: Tick, pause: Duration) -> bool {
+        self.pods.lock().get(pod).is_some_and(|(at, report)| {
+            let has_paused = used_at(*at, report).is_none_or(|used| used.until(*at) >= pause);
+            *at > since && has_paused && report.passive == Some(0)
+        })
+    }
+
     /// Returns the time of the latest direct connection.
     pub fn last_use(&self) -> Option<Tick> {
         self.pods.lock().values().filter_map(|(at, report)| used_at(*at, report)).max()
@@ -115,5 +124,22 @@ mod tests {
         assert_eq!((report("a", 0, 2, 300), report("a", 0, 2, 300)), (Some(Tick(999_700)), None));
         let is_in_use = [Duration::ZERO, STALE_AFTER, NODE_TTL].map(|age| direct.read(&pods, at + age).is_in_use());
         assert_eq!(is_in_use, [false, true, false]);
+    }
+
+    #[test]
+    fn a_pod_is_drained_by_a_later_report_without_connections() {
+        let pods = [Pod { name: "a".into(), url: None, direct_url: None, state: PodState::Ready, message: None }];
+        let is_drained = |open, passive, idle_ms, since| {
+            let direct = DirectTraffic::default();
+            let report = PodConnections { pod: "a".into(), open, passive, version: 1, idle_ms, ..Default::default() };
+            direct.report(report, &pods, Tick(60_000));
+            direct.is_drained("a", Tick(since), Duration::from_secs(5))
+        };
+        assert!(is_drained(0, Some(0), 5000, 59_000));
+        assert!(!is_drained(0, Some(0), 5000, 61_000), "an earlier report");
+        assert!(!is_drained(0, Some(0), 4000, 59_000), "a recent direct connection");
+        assert!(!is_drained(1, Some(0), 5000, 59_000), "an open direct connection");
+        assert!(!is_drained(0, Some(1), 5000, 59_000), "a connection of a gateway");
+        assert!(!is_drained(0, None, 5000, 59_000), "an older agent");
     }
 }

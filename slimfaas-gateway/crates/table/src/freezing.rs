@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,6 +22,8 @@ const NO: u8 = MayFreeze::No as u8;
 /// The freezing decision for one function, and the reported states of its pods.
 #[derive(Default)]
 pub struct Freezing {
+    /// The function has an extra replica, so that a pod without its requests can be replaced. Only the scaler changes it.
+    pub has_surge: AtomicBool,
     /// A [`MayFreeze`]. Only the scaler changes it.
     may_freeze: AtomicU8,
     /// The [`Tick`] at which `may_freeze` last changed.
@@ -35,6 +37,7 @@ pub struct Freezing {
 struct FreezeReport {
     at: Tick,
     state: FreezeState,
+    working_set: Option<u64>,
     /// End of the last freeze, unless a response has shown it.
     thawed_at: Tick,
 }
@@ -86,11 +89,25 @@ impl Freezing {
         let mut pods = self.pods.lock();
         pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
         let is_new = pods.get(pod).is_none_or(|known| known.state != state);
-        let first = FreezeReport { at: now, state: FreezeState::Awake, thawed_at: Tick::NEVER };
+        let first = FreezeReport { at: now, state: FreezeState::Awake, working_set: None, thawed_at: Tick::NEVER };
         let report = pods.entry(pod.into()).or_insert(first);
         report.at = now;
         report.set(state, now);
         is_new
+    }
+
+    /// Records the working set that came with a pod's report, in bytes.
+    pub fn report_working_set(&self, pod: &str, bytes: Option<u64>) {
+        if let Some(reported) = self.pods.lock().get_mut(pod) {
+            reported.working_set = bytes;
+        }
+    }
+
+    /// Returns a pod's state, and its working set in bytes if it is paged out; `None` without a current report.
+    pub fn of_pod(&self, pod: &str, now: Tick) -> Option<(FreezeState, Option<u64>)> {
+        let reports = self.pods.lock();
+        let reported = reports.get(pod).filter(|reported| reported.at.until(now) < REPORT_TTL)?;
+        Some((reported.state.clone(), reported.working_set.filter(|_| reported.state == FreezeState::PagedOut)))
     }
 
     /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has reacted to the call

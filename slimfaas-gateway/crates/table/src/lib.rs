@@ -48,6 +48,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::FunctionResources;
 use slimfaas_model::service::FunctionServices;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_runtime::clock::{self, Instant, Tick};
@@ -153,6 +154,7 @@ struct Entry {
     /// See [`Table::hold_requests`].
     holds_requests: bool,
     services: Arc<FunctionServices>,
+    resources: FunctionResources,
     /// The names of `SlimFaas/Hosts` that the function did not get.
     host_problems: Vec<Problem>,
 }
@@ -294,8 +296,8 @@ impl Table {
                 btree_map::Entry::Vacant(vacant) => {
                     affects_hosts = true;
                     let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
-                    let (endpoints, services, host_problems) = Default::default();
-                    vacant.insert(Entry { report, live, endpoints, holds_requests: false, services, host_problems })
+                    let (endpoints, holds_requests, services, resources, host_problems) = Default::default();
+                    vacant.insert(Entry { report, live, endpoints, holds_requests, services, resources, host_problems })
                 }
             };
             if !entry.report.spec.web.hosts.is_empty() {
@@ -321,6 +323,11 @@ impl Table {
     /// Sets the state of a function's Services.
     pub fn set_services(&self, id: &FunctionId, services: FunctionServices) {
         self.amend(id, |entry| *std::mem::replace(&mut entry.services, Arc::new(services)) != *entry.services);
+    }
+
+    /// Sets the state of a function's CPU and memory requests.
+    pub fn set_resources(&self, id: &FunctionId, resources: FunctionResources) {
+        self.amend(id, |entry| std::mem::replace(&mut entry.resources, resources) != resources);
     }
 
     /// Changes a function's entry, and publishes it if `change` returns true.
@@ -462,6 +469,7 @@ impl Entry {
                 }
             },
             services: Arc::clone(&self.services),
+            resources: self.resources,
             image: self.report.image.clone(),
             replicas_requested: self.report.replicas_requested,
             autoscaler: self.report.autoscaler.clone(),

@@ -112,6 +112,16 @@ pub fn register_identity(instruments: &Instruments, table: &Arc<Table>) {
             "Open connections to the function's pods that bypass the gateways, without probes and scrapes.",
             each(|function| function.live.direct.last_use().map(|_| function.direct_connections().open)),
         )
+        .amount(
+            "slimfaas_released_cpu_millicores",
+            "CPU requests that the function's frozen pods have released.",
+            each(|function| function.spec.releases_requests.then_some(function.resources.released.cpu_millis)),
+        )
+        .amount(
+            "slimfaas_released_memory_bytes",
+            "Memory requests that the function's frozen pods have released.",
+            each(|function| function.spec.releases_requests.then_some(function.resources.released.memory_bytes)),
+        )
         .counter(
             "slimfaas_service_calls_total",
             "Requests and TCP connections that a Service sent to this gateway.",

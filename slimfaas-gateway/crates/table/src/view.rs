@@ -14,6 +14,7 @@ use slimfaas_model::freeze::FrozenPods;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::host::HostRules;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_runtime::clock::{self, Tick};
@@ -182,6 +183,8 @@ pub struct Function {
     pub endpoints: Arc<[Arc<Endpoint>]>,
     /// The Services that can wake the function.
     pub services: Arc<FunctionServices>,
+    /// The CPU and memory requests of the pods.
+    pub resources: FunctionResources,
     /// Requests may be sent: there is an endpoint, and neither a dependency nor a closing to wait for.
     pub is_serving: bool,
     /// Counters that live as long as the function, across views.
@@ -197,6 +200,13 @@ impl Function {
     /// Summarizes the connections to the pods that bypass the gateways.
     pub fn direct_connections(&self) -> DirectConnections {
         self.live.direct.read(&self.pods, Tick::of(clock::now()))
+    }
+
+    /// Returns the requests that are saved now, compared with `ReplicasAtStart` pods that never sleep.
+    pub fn saved_requests(&self) -> Resources {
+        let pods = u64::from(self.replicas_requested).max(self.pods.len() as u64);
+        let stopped = u64::from(self.spec.replicas_at_start).saturating_sub(pods);
+        self.resources.per_replica.times(stopped) + self.resources.released
     }
 
     /// Summarizes the current freezer states of the pods.

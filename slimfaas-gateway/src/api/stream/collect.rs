@@ -346,7 +346,8 @@ impl StatusCollector {
             ready: functions.iter().filter(|row| row.function.replicas_ready() > 0).count(),
             attention: functions.iter().filter(|row| row.verdict.state == FunctionState::Attention).count(),
             requests_per_second: rates.per_second,
-            inside_ratio: if called > 0.0 { rounded(inside / called, 2) } else { 0.0 },
+            // An empty sum of floats is -0.
+            inside_ratio: if inside > 0.0 { rounded(inside / called, 2) } else { 0.0 },
             p95_ms: rates.p95_ms,
             error_ratio: rates.error_ratio,
             errors: (rates.per_second * rates.error_ratio * 60.0).round() as u64,
@@ -355,6 +356,7 @@ impl StatusCollector {
             oldest_seconds: oldest,
             dead_letters: queues().map(|queue| queue.dead).sum(),
             saved_pod_hours: rounded(sleep.saved_secs as f64 / 3600.0, 1),
+            saved_requests: functions.iter().map(|row| row.function.saved_requests()).sum(),
             asleep_ratio: if sleep.total_secs > 0 {
                 rounded(sleep.asleep_secs as f64 / sleep.total_secs as f64, 2)
             } else {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::Resources;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::service::ServiceStatus;
 use slimfaas_model::spec::{
@@ -195,6 +196,9 @@ pub(super) struct Summary {
     pub(super) dead_letters: u64,
     /// Pod hours saved in the last 24 hours, compared with functions that never sleep.
     pub(super) saved_pod_hours: f64,
+    /// Requests that stopped and frozen pods leave to others now.
+    #[serde(skip_serializing_if = "Resources::is_zero")]
+    pub(super) saved_requests: Resources,
     pub(super) asleep_ratio: f64,
     /// Requests per second over the last hour, oldest first.
     pub(super) requests: Vec<f64>,
@@ -328,6 +332,8 @@ pub(super) struct FunctionObject<'a> {
     durable: Option<DurableObject>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     services: &'a [ServiceStatus],
+    #[serde(skip_serializing_if = "Resources::is_zero")]
+    saved_requests: Resources,
     problems: Vec<&'a Problem>,
 }
 
@@ -364,6 +370,7 @@ impl<'a> FunctionObject<'a> {
             image: function.image.as_deref(),
             queue: row.queue.as_ref(),
             services: &function.services.all,
+            saved_requests: function.saved_requests(),
             problems: function.problems.iter().chain(&row.unmet).collect(),
             ..Self::public(row).with_spec(spec)
         }

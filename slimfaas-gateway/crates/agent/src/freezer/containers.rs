@@ -87,6 +87,19 @@ impl Containers {
         micros.map(Duration::from_micros).ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
     }
 
+    /// Returns the pod's working set as the kubelet defines it: memory usage without inactive file pages. In bytes, and
+    /// rounded up to MiB, so that it rarely changes.
+    pub(super) fn working_set(&self) -> Option<u64> {
+        let read = |usage: PathBuf, inactive: &str| {
+            let stat = fs::read_to_string(usage.with_file_name("memory.stat")).ok()?;
+            let inactive: u64 = stat.lines().find_map(|line| line.strip_prefix(inactive)?.parse().ok())?;
+            let usage: u64 = fs::read_to_string(usage).ok()?.trim().parse().ok()?;
+            usage.saturating_sub(inactive).checked_next_multiple_of(1 << 20)
+        };
+        read(self.pod.join("memory.current"), "inactive_file ")
+            .or_else(|| read(memory_file_v1(&self.pod, "memory.usage_in_bytes")?, "total_inactive_file "))
+    }
+
     /// Returns the first process of each container that is visible in this PID namespace.
     pub(super) fn first_processes(&self) -> Vec<u32> {
         let first = |cgroup: &PathBuf| processes_below(cgroup).into_iter().find(|process| *process > 0);
@@ -242,12 +255,16 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
 
 /// Pages out all memory at once, on hybrid nodes whose memory controller is in cgroup v1.
 fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
+    let missing = || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
+    fs::write(memory_file_v1(cgroup, "memory.force_empty").ok_or_else(missing)?, "0").map(|()| true)
+}
+
+/// Finds a file of the cgroup v1 memory controller for a cgroup v2 directory.
+fn memory_file_v1(cgroup: &Path, name: &str) -> Option<PathBuf> {
     let below = |root: &Path| Some(root.parent()?.join("memory").join(cgroup.strip_prefix(root).ok()?));
     let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
     let roots = cgroup.ancestors().filter(|dir| !is_there(&dir.join("cgroup.type")));
-    let found = roots.filter_map(below).map(|twin| twin.join("memory.force_empty")).find(is_there);
-    let missing = || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
-    fs::write(found.ok_or_else(missing)?, "0").map(|()| true)
+    roots.filter_map(below).map(|twin| twin.join(name)).find(is_there)
 }
 
 /// Returns whether the node has free swap space above the reserve. `proc` is the node's procfs.
@@ -304,6 +321,16 @@ mod tests {
         // CRI-O's monitors may be in the pod.
         write("pod/crio-conmon-main.scope/cgroup.procs", "5\n6\n");
         assert!(has_command());
+    }
+
+    #[test]
+    fn the_working_set_excludes_inactive_file_pages() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let containers = Containers { pod: dir.path().to_owned(), cgroups: Vec::new() };
+        assert_eq!(containers.working_set(), None);
+        fs::write(dir.path().join("memory.current"), "9000000\n").expect("written");
+        fs::write(dir.path().join("memory.stat"), "anon 1\ninactive_file 6000000\nactive_file 2\n").expect("written");
+        assert_eq!(containers.working_set(), Some(3 << 20));
     }
 
     #[test]

@@ -64,6 +64,15 @@ impl EventSender {
         self.send(about, EventType::Warning, "FailedCreate", message.to_owned(), message.to_owned());
     }
 
+    pub(super) fn not_resized(&self, about: ObjectReference, text: &str) {
+        self.send(about, EventType::Warning, "NotResized", text.to_owned(), text.to_owned());
+    }
+
+    pub(super) fn replaced(&self, about: ObjectReference, pod: &str) {
+        let note = format!("evicted pod {pod}, which did not get its requests back after a thaw");
+        self.send(about, EventType::Normal, "Replaced", format!("Evict {pod}"), note);
+    }
+
     pub(super) fn problem(&self, about: ObjectReference, problem: &Problem) {
         let action = format!("Read {} {}", problem.key, problem.message);
         self.send(about, EventType::Warning, "InvalidConfiguration", action, problem.to_string());

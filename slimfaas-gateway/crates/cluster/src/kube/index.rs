@@ -2,6 +2,7 @@
 //! Pure.
 
 mod failures;
+pub(super) mod resources;
 pub(super) mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use slimfaas_table::FunctionReport;
 use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
 
+use self::resources::Replacement;
 use super::Uid;
 use super::autoscalers::{AutoscalerFacts, Autoscalers};
 use super::failure::StartEvents;
@@ -34,6 +36,8 @@ use super::workload::Workload;
 /// The workloads, pods, Services and autoscalers that watches have reported, with the results of probes.
 pub(super) struct Index {
     templates: UrlTemplates,
+    /// See [`KubeOptions::release_percent`](super::KubeOptions::release_percent).
+    release_percent: u8,
     workloads: BTreeMap<Uid, Tracked>,
     by_id: BTreeMap<FunctionId, BTreeSet<Uid>>,
     pods: BTreeMap<Uid, TrackedPod>,
@@ -72,6 +76,7 @@ struct TrackedPod {
     /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
     /// counts.
     was_ready: Option<i32>,
+    replacement: Option<Replacement>,
 }
 
 /// The parts of the table that a change may affect.
@@ -89,9 +94,10 @@ impl Affected {
 }
 
 impl Index {
-    pub(super) fn new(templates: UrlTemplates) -> Self {
+    pub(super) fn new(templates: UrlTemplates, release_percent: u8) -> Self {
         Self {
             templates,
+            release_percent,
             workloads: BTreeMap::new(),
             by_id: BTreeMap::new(),
             pods: BTreeMap::new(),
@@ -212,6 +218,7 @@ impl Index {
         let port = facts.ports.choose(&facts.owner.name, services, self.templates.fixed_pod_port());
         let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| is_current(*probe, &facts, &port));
         let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts, port.number));
+        let replacement = former.as_ref().and_then(|former| former.replacement);
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
         if let Some(ip) = own_address(&facts) {
@@ -222,7 +229,7 @@ impl Index {
             let entry = (facts.trust == Trust::Trusted, Uid::clone(&uid));
             self.by_digest.entry(digest(&facts.owner)).or_default().insert(entry);
         }
-        self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready });
+        self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready, replacement });
         if unchanged { Affected::default() } else { Affected::function(function) }
     }
 
@@ -299,7 +306,7 @@ impl Index {
 
     /// Returns the table entry for a function, or `None` if there is no such function.
     pub(super) fn report(&self, id: &FunctionId) -> Option<FunctionReport> {
-        let Tracked { workload, parsed } = self.chosen(id)?;
+        let tracked @ Tracked { workload, parsed } = self.chosen(id)?;
         let Parsed { spec, problems, .. } = parsed.as_ref()?;
         let mut pods: Vec<Pod> = self.pods_of(workload).map(|pod| self.shown(id, pod)).collect();
         pods.sort_by(|one, other| one.name.cmp(&other.name));
@@ -308,7 +315,7 @@ impl Index {
             kind: workload.kind,
             created: workload.created,
             spec: Arc::clone(spec),
-            problems: problems.clone().into(),
+            problems: problems.iter().cloned().chain(self.release_problem(tracked)).collect(),
             image: workload.function.as_ref().and_then(|function| function.image.clone()),
             replicas_requested: workload.replicas_requested,
             autoscaler: self.autoscalers.of(&workload.as_owner()).cloned(),
@@ -322,11 +329,13 @@ impl Index {
         let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, port, &declared).ok());
         let (url, direct_url) = target.map_or((None, None), |urls| (Some(urls.calls), urls.direct));
         let state = match pod.state() {
+            PodState::Ready if pod.replacement == Some(Replacement::Draining) => PodState::Terminating,
             // A Service routes only to pods that the kubelet calls ready, and DNS would cache an earlier lookup.
             PodState::Ready if !facts.ready && url.as_ref().is_some_and(|url| url.is_service) => PodState::Starting,
             state => state,
         };
         let message = facts.failure.as_ref().map(|failure| failure.message.as_str().into());
+        let message = message.or_else(|| Some(pod.replacement?.describe(facts).into()));
         Pod { name: Arc::clone(&facts.name), url, direct_url, state, message }
     }
 

@@ -13,6 +13,7 @@ use slimfaas_model::visibility::Trust;
 use super::Uid;
 use super::failure::{PendingStep, evicted_at, pod_failure};
 use super::port::PodPorts;
+use super::requests::PodRequests;
 use super::serving::{self, Serving};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +30,8 @@ pub(super) struct PodFacts {
     pub(super) host_network: bool,
     pub(super) serving: Serving,
     pub(super) ports: PodPorts,
+    /// The requests, if the pod may release them or has.
+    pub(super) requests: Option<Box<PodRequests>>,
     /// Sum of the restart counts of all containers; probe results of earlier instances are stale.
     pub(super) instance: i32,
     pub(super) stage: Stage,
@@ -104,6 +107,7 @@ impl PodFacts {
             host_network: spec.host_network == Some(true),
             serving: Serving::of(spec, container),
             ports: PodPorts::of(spec, object.annotations()),
+            requests: PodRequests::of(object).map(Box::new),
             instance: container_statuses(&status).map(|container| container.restart_count).fold(0, i32::wrapping_add),
             stage: stage(object, &status, own),
             step: PendingStep::of(spec, &status),

@@ -14,12 +14,14 @@ use slimfaas_runtime::readiness::ReadinessBlocker;
 use slimfaas_runtime::workers;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::MissedTickBehavior;
 
 use super::index::Affected;
 use super::lease::{self, LeaseCandidate};
 use super::peer_key;
 use super::pod::Stage;
 use super::readiness::{self, ProbeResult, ProbeTarget};
+use super::resizer::{self, Resizer};
 use super::store_record::StoreLease;
 use super::watches::{self, Change, Kind, WatchNotice};
 use super::{KubeCluster, Uid};
@@ -47,6 +49,7 @@ struct KubeWorker {
     probing: BTreeMap<FunctionId, BTreeMap<Uid, RunningProbe>>,
     /// Problems that were already published as Events, by workload.
     announced: BTreeMap<Uid, Vec<Problem>>,
+    resizer: Resizer,
     end: drain::Watch,
 }
 
@@ -77,6 +80,7 @@ impl KubeCluster {
             probe_results,
             probing: BTreeMap::new(),
             announced: BTreeMap::new(),
+            resizer: Resizer::default(),
             end: end.clone(),
         };
         worker.tasks.spawn(Arc::clone(&self).watch_jobs(end.clone()));
@@ -87,6 +91,8 @@ impl KubeCluster {
             worker.tasks.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
         }
         let (mut end, mut leads) = (end, self.leads());
+        let mut resize = tokio::time::interval(resizer::PERIOD);
+        resize.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased; // probes before watches: requests wait for them
@@ -94,6 +100,13 @@ impl KubeCluster {
                 Some((uid, result)) = results.recv() => worker.apply_probe(&uid, result),
                 Some(changes) = changes.next() => worker.apply(changes),
                 Ok(()) = leads.changed() => worker.leadership_changed(),
+                Some(ended) = worker.resizer.writes.join_next(), if !worker.resizer.writes.is_empty() => {
+                    workers::unless_panicked(ended).into_iter().for_each(|result| worker.resizer.wrote(&self, result));
+                }
+                _ = resize.tick(), if !worker.resizer.is_idle() => {
+                    let changed = worker.resizer.pass(&self);
+                    worker.publish(&changed);
+                }
                 Some(ended) = worker.tasks.join_next() => drop(workers::unless_panicked(ended)),
                 Some(_ended) = worker.probes.join_next(), if !worker.probes.is_empty() => {}
             }
@@ -231,9 +244,12 @@ impl KubeWorker {
         let now = clock::now();
         let (mut reports, mut removed, mut reached, mut probe_targets) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut resources = Vec::new();
         {
             let index = self.cluster.index();
             for id in functions {
+                self.resizer.follow(&index, id);
+                resources.push((id, index.resources(id)));
                 match index.report(id) {
                     Some(report) => reports.push(report),
                     None => removed.push(id.clone()),
@@ -247,6 +263,9 @@ impl KubeWorker {
             self.cluster.table.note_start(id, phase, now);
         }
         let contested = self.cluster.table.update(reports, &removed);
+        for (id, resources) in resources {
+            self.cluster.table.set_resources(id, resources);
+        }
         self.cluster.switches.changed(functions.iter().cloned());
         for (id, wanted) in probe_targets {
             self.reconcile_probes(id, wanted);

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
 use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use slimfaas_config::annotations;
 use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::resources::Resources;
 
 use super::Uid;
 use super::failure::deployment_failure;
 use super::pod::PodOwner;
 use super::port::PodPorts;
 use super::services::ServiceFacts;
-use super::serving;
+use super::{requests, serving};
 
 /// The field manager of the gateways' scale requests.
 pub(super) const FIELD_MANAGER: &str = "slimfaas";
@@ -36,6 +38,8 @@ pub(super) struct Workload {
     pub(super) replicas_ready: u32,
     /// The explanation in the workload's status that applies if pods are missing.
     pub(super) failure: Option<StartFailure>,
+    /// The owner accepts that a pod runs beside its replacement.
+    pub(super) can_surge: bool,
     /// Ordinal of a StatefulSet's first pod.
     first_ordinal: u32,
     /// Labels of the pod template, by which Services select the workload.
@@ -50,6 +54,8 @@ pub(super) struct FunctionParts {
     pub(super) ports: PodPorts,
     /// Image of the serving container.
     pub(super) image: Option<Arc<str>>,
+    /// Requests of one pod.
+    pub(super) requests: Resources,
 }
 
 impl Workload {
@@ -59,7 +65,7 @@ impl Workload {
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
         let workload = Self::new(object.metadata, WorkloadKind::Deployment, spec.replicas, ready, &spec.template)?;
-        Some(Self { failure, ..workload })
+        Some(Self { failure, can_surge: spec.strategy.is_none_or(can_surge), ..workload })
     }
 
     pub(super) fn of_stateful_set(object: StatefulSet) -> Option<Self> {
@@ -92,6 +98,7 @@ impl Workload {
             replicas_requested: u32::try_from(replicas.unwrap_or(1)).unwrap_or(0),
             replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
             failure: None,
+            can_surge: false,
             first_ordinal: 0,
             labels: template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default(),
             function: function_parts(template),
@@ -144,7 +151,17 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
         annotations: annotations::relevant(annotations),
         ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
         image: image.map(Arc::from),
+        requests: spec.map(requests::of_template).unwrap_or_default(),
     })
+}
+
+fn can_surge(strategy: DeploymentStrategy) -> bool {
+    let is_zero = match strategy.rolling_update.and_then(|update| update.max_surge) {
+        Some(IntOrString::Int(pods)) => pods == 0,
+        Some(IntOrString::String(percent)) => percent == "0%",
+        None => false,
+    };
+    strategy.type_.as_deref() != Some("Recreate") && !is_zero
 }
 
 fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {

@@ -66,6 +66,13 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
+        names: &["SlimFaas__ReleaseRequests__Percent"],
+        default: "0",
+        doc: "Percentage of their CPU and memory requests that frozen pods with `SlimFaas/ReleaseRequests` \
+              [release](freezing.md#releasing-requests). With 80, a node holds at most five times as many.",
+        value: Integer(0..=95, |draft, n| draft.config.release_percent = narrow(n)),
+    },
+    EnvOption {
         names: &["SlimFaas__Hostname", "HOSTNAME"],
         default: "slimfaas-0",
         doc: "This gateway's name among its peers. Kubernetes sets it to the pod's name.",

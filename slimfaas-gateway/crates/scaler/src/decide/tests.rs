@@ -38,6 +38,8 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
         triggers: None,
         expected: None,
         frozen: None,
+        has_starved_pod: false,
+        was_replacing: false,
         grace: None,
         pending_wake: None,
     }
@@ -667,4 +669,25 @@ fn a_function_that_must_stay_up_has_one_replica() {
         decide(&ScaleInput { must_stay_up: true, replicas_requested, ..quiet(&FUNCTION) }).replicas
     };
     assert_eq!([0, 1, 3].map(replicas), [1, 1, 1]);
+}
+
+#[test]
+fn a_starved_pod_gets_one_extra_replica_until_it_is_replaced() {
+    let spec = FunctionSpec { freeze_for: Some(secs(3600)), ..FunctionSpec::default() };
+    let check = |since_call, replicas_requested, has_starved_pod, was_replacing, expected: (u32, &str, bool)| {
+        let (since_call, frozen) = (Some(secs(since_call)), Some(FrozenPods::default()));
+        let input =
+            ScaleInput { since_call, replicas_requested, has_starved_pod, was_replacing, frozen, ..quiet(&spec) };
+        let decision = decide(&input);
+        assert_eq!((decision.replicas, decision.reason.as_str(), decision.has_surge), expected, "{input:?}");
+    };
+    check(0, 1, true, false, (2, "replacement", false));
+    check(0, 2, true, true, (2, "replacement", true));
+    check(0, 2, false, true, (1, "replacement", false));
+    check(0, 1, false, true, (1, "call", false));
+    // The owner's replicas serve as the surge, and stay.
+    check(0, 2, true, false, (2, "call", true));
+    check(0, 2, false, false, (2, "call", false));
+    // An idle function is frozen again instead.
+    check(300, 2, true, true, (1, "frozen", false));
 }

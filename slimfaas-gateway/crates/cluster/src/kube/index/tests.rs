@@ -10,7 +10,7 @@ use crate::kube::port::PodPorts;
 const DEMO: &str = "demo";
 
 fn index() -> Index {
-    Index::new(UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).expect("a template"))
+    Index::new(UrlTemplates::parse("http://{pod_ip}:{pod_port}", None).expect("a template"), 0)
 }
 
 fn id(name: &str) -> FunctionId {
@@ -108,7 +108,7 @@ fn pods_belong_to_the_workload_that_controls_them_whatever_their_names() {
 
 #[test]
 fn a_pod_behind_a_service_url_waits_for_the_kubelet() {
-    let mut index = Index::new(UrlTemplates::parse("http://{function_name}", None).expect("a template"));
+    let mut index = Index::new(UrlTemplates::parse("http://{function_name}", None).expect("a template"), 0);
     index.put_workload(workload(WorkloadKind::StatefulSet, "s1", "fib", 0, json!({"SlimFaas/Function": "true"})));
     let at = |ready| pod("a", ("StatefulSet", "s1", "fib"), "10.0.0.1", ready);
     index.put_pod(at(false));

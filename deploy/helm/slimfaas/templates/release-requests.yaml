@@ -1,0 +1,29 @@
+{{- if .Values.releaseRequests.enabled }}
+{{- range prepend .Values.namespaces .Release.Namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: slimfaas-resize
+  namespace: {{ . | quote }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [pods/resize]
+    verbs: [patch]
+  # A thawed pod that does not get its requests back is replaced.
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: slimfaas-resize
+  namespace: {{ . | quote }}
+  labels: {{- include "slimfaas.labels" $ | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: slimfaas-resize}
+subjects:
+  - {kind: ServiceAccount, name: slimfaas, namespace: {{ $.Release.Namespace | quote }}}
+{{- end }}
+{{- end }}

@@ -43,6 +43,8 @@ impl Identity {
     pub const NONE: Self = Self(0);
     /// A process outside of all pods, such as the kubelet.
     pub const NODE: Self = Self(1);
+    /// First of the 65,536 forms of [`Self::NODE`] in a SYN; see `tag::on_wire`. No workload has one of them.
+    pub const NODE_ON_WIRE: Self = Self(0xFFFF_0000);
 }
 
 record! {

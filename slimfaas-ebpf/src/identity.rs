@@ -65,6 +65,7 @@ fn digest(parts: &[&str]) -> NameDigest {
 
 const fn identity_from_hash(hash: u64) -> Identity {
     let low = hash as u32;
+    let low = if low >= Identity::NODE_ON_WIRE.0 { low / 2 } else { low };
     Identity(if low <= Identity::NODE.0 { low + 2 } else { low })
 }
 
@@ -88,7 +89,8 @@ mod tests {
             (0xFFFF_FFFF_0000_0000, 2),
             (0xFFFF_FFFF_0000_0001, 3),
             (0x1234_5678_9ABC_DEF0, 0x9ABC_DEF0),
-            (u64::MAX, u32::MAX),
+            (0xFFFE_FFFF, 0xFFFE_FFFF),
+            (u64::MAX, 0x7FFF_FFFF),
         ];
         for (hash, identity) in table {
             assert_eq!(identity_from_hash(hash), Identity(identity), "{hash:#x}");
@@ -129,7 +131,7 @@ mod tests {
             hasher.write(format!("{a}/Deployment/{b}").as_bytes());
             let identity = identity_of(salt, &a, "Deployment", &b);
             prop_assert_eq!(identity, identity_from_hash(hasher.finish()));
-            prop_assert!(identity > Identity::NODE);
+            prop_assert!(identity > Identity::NODE && identity < Identity::NODE_ON_WIRE);
         }
     }
 }

@@ -42,6 +42,8 @@ pub struct SynSender<'a> {
     pub rules: RuleFlags,
     /// Whether the SYN arrived on the loopback interface.
     pub is_loopback: bool,
+    /// Whether a process of a node has sent it to another address, such as that of a Service.
+    pub is_translated: bool,
 }
 
 impl SynSender<'_> {
@@ -49,6 +51,12 @@ impl SynSender<'_> {
     #[inline(always)]
     pub fn is_node(&self) -> bool {
         self.check == TagCheck::Valid(Identity::NODE)
+    }
+
+    /// Returns whether the sender may be the kubelet, which addresses the pod itself.
+    #[inline(always)]
+    fn may_probe(&self) -> bool {
+        self.is_node() && !self.is_translated
     }
 
     #[inline(always)]
@@ -68,7 +76,7 @@ pub fn matching_rules(entry: &IdentityEntry, rule: impl Fn(NameDigest) -> RuleFl
 pub fn arrival_of_connection(sender: &SynSender<'_>, port: PortFlags) -> Arrival {
     // A gateway makes calls even if it runs in a namespace of monitors.
     let is_scrape = sender.scrapes(port) && !sender.rules.has(RuleFlags::GATEWAY);
-    if sender.is_node() || is_scrape || port.has(PortFlags::NO_CALLS) { Arrival::Visit } else { Arrival::Call }
+    if sender.may_probe() || is_scrape || port.has(PortFlags::NO_CALLS) { Arrival::Visit } else { Arrival::Call }
 }
 
 /// Classifies the connection that a SYN opens to a pod of `function`.
@@ -76,7 +84,7 @@ pub fn arrival_of_connection(sender: &SynSender<'_>, port: PortFlags) -> Arrival
 pub fn kind_of_connection(sender: &SynSender<'_>, function: Identity, port: PortFlags) -> ConnectionKind {
     // A monitor may also scrape the port that serves calls, without the pod saying so.
     let passive = RuleFlags::GATEWAY.with(RuleFlags::MONITOR).with(RuleFlags::PASSIVE);
-    if sender.is_node() {
+    if sender.may_probe() {
         ConnectionKind::PASSIVE
     } else if arrival_of_connection(sender, port) == Arrival::Visit {
         ConnectionKind::SCRAPE

@@ -58,6 +58,29 @@ pub fn mac(identity: Identity, isn: u32, key: Key) -> u64 {
     siphash_word(key, signed.swap_bytes())
 }
 
+/// Returns the identity to sign for a SYN to an address that ends with `destination`, a word in network byte order.
+///
+/// A node's process includes a hash of that word. Its receiver can then tell a kubelet's probe, which is addressed to the
+/// pod, from a call whose address a Service has translated.
+#[inline(always)]
+pub const fn on_wire(identity: Identity, destination: u32) -> Identity {
+    let address = u32::from_be(destination);
+    let node = Identity(Identity::NODE_ON_WIRE.0 | (address ^ address >> 16) & 0xFFFF);
+    if identity.0 == Identity::NODE.0 { node } else { identity }
+}
+
+/// Reverses [`on_wire`].
+#[inline(always)]
+pub const fn from_wire(identity: Identity) -> Identity {
+    if identity.0 >= Identity::NODE_ON_WIRE.0 { Identity::NODE } else { identity }
+}
+
+/// Returns whether a node's process has sent a SYN with this identity to another address than it has arrived at.
+#[inline(always)]
+pub const fn is_translated(identity: Identity, destination: u32) -> bool {
+    identity.0 >= Identity::NODE_ON_WIRE.0 && identity.0 != on_wire(Identity::NODE, destination).0
+}
+
 /// The result of searching the options of a SYN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TagOption {

@@ -188,8 +188,12 @@ fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
     let entry = identity_to_look_up(check).and_then(|identity| maps.known.get(&identity));
     let rule = |caller| maps.rules.get(&caller).copied().unwrap_or_default();
     let rules = entry.map_or(RuleFlags(0), |entry| matching_rules(entry, rule));
-    decide_guard(&SynSender { check, entry, rules, is_loopback: maps.is_loopback }, Some(&maps.guard), maps.port)
-        .allows()
+    decide_guard(
+        &SynSender { check, entry, rules, is_loopback: maps.is_loopback, is_translated: false },
+        Some(&maps.guard),
+        maps.port,
+    )
+    .allows()
 }
 
 /// Returns whether the packet passes according to the documentation.

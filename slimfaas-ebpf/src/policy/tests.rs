@@ -22,7 +22,7 @@ fn entry(namespace: NameDigest, flags: IdentityFlags) -> Option<IdentityEntry> {
 }
 
 fn sender(check: TagCheck, entry: Option<&IdentityEntry>, rules: RuleFlags) -> SynSender<'_> {
-    SynSender { check, entry, rules, is_loopback: false }
+    SynSender { check, entry, rules, is_loopback: false, is_translated: false }
 }
 
 #[test]

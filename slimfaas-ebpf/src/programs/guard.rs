@@ -89,11 +89,11 @@ pub(super) fn is_guarded(pod: u64, port: PortFlags) -> bool {
 
 #[inline(always)]
 pub(super) fn sender(packet: *mut __sk_buff, pod: u64, segment: Segment) -> SynSender<'static> {
-    let check = check(packet, segment);
+    let (check, is_translated) = check(packet, segment);
     let entry = maps::known(check);
     let rules = entry.map_or(RuleFlags(0), |entry| maps::rules(pod, entry));
     // SAFETY: the kernel gives the context, and allows this field to be read.
-    SynSender { check, entry, rules, is_loopback: unsafe { (*packet).ifindex } == LOOPBACK }
+    SynSender { check, entry, rules, is_translated, is_loopback: unsafe { (*packet).ifindex } == LOOPBACK }
 }
 
 #[inline(always)]
@@ -156,12 +156,13 @@ fn forget(scratch: *mut u64, number: usize) -> usize {
     }
 }
 
+/// Checks the tag, and returns the result of [`tag::is_translated`] too.
 #[inline(always)]
-fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
+fn check(packet: *mut __sk_buff, segment: Segment) -> (TagCheck, bool) {
     let (Some(keys), Some(options), Some(scratch)) =
         (maps::keys(), maps::OPTIONS.get_ptr_mut(0), maps::SCRATCH.get_ptr_mut(0))
     else {
-        return TagCheck::Untagged;
+        return (TagCheck::Untagged, false);
     };
     let forget = |number| forget(scratch, number);
     let (at, len) = (segment.options_at, segment.options_len);
@@ -175,7 +176,16 @@ fn check(packet: *mut __sk_buff, segment: Segment) -> TagCheck {
     };
     let SocketTag { identity, check } = tag::verify(found, segment.sequence, keys).store();
     let forget = |word: u32| forget(word as usize) as u32;
-    TagCheck::load(SocketTag { identity: Identity(forget(identity.0)), check: forget(check) })
+    let (identity, check) = (Identity(forget(identity.0)), forget(check));
+    let is_translated = forget(destination(packet).is_some_and(|word| tag::is_translated(identity, word)).into()) != 0;
+    (TagCheck::load(SocketTag { identity: Identity(forget(tag::from_wire(identity).0)), check }), is_translated)
+}
+
+/// Returns the last word of the packet's destination address.
+#[inline(always)]
+fn destination(packet: *mut __sk_buff) -> Option<u32> {
+    let [first] = load::<1>(packet, 0)?;
+    load::<4>(packet, if first >> 4 == 6 { 36 } else { 16 }).map(u32::from_ne_bytes)
 }
 
 /// Returns `len`, a multiple of four from 4 to 64, in a form that older verifiers recognize as not zero. They do not

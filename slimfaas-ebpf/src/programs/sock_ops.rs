@@ -13,7 +13,7 @@ use aya_ebpf::helpers::generated::{
 };
 use aya_ebpf::macros::sock_ops;
 use aya_ebpf::programs::SockOpsContext;
-use slimfaas_ebpf::contract::{Counter, Identity, OPTION_EXID, OPTION_KIND, OPTION_LEN, SourceAddress};
+use slimfaas_ebpf::contract::{Counter, Identity, OPTION_EXID, OPTION_KIND, OPTION_LEN, SocketTag, SourceAddress};
 use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
@@ -112,6 +112,12 @@ fn write(ops: *mut bpf_sock_ops) {
     // The initial sequence number, also for a retransmitted SYN.
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
+    // SAFETY: as above. Both fields are read, since the verifier rejects a read at a computed offset of the context.
+    let (ipv4, ipv6) = unsafe {
+        (ptr::read_volatile(&raw const (*ops).remote_ip4), ptr::read_volatile(&raw const (*ops).remote_ip6[3]))
+    };
+    // SAFETY: as above.
+    let identity = tag::on_wire(identity, if unsafe { (*ops).family } == AF_INET6 { ipv6 } else { ipv4 });
     let Some(option) = tag::option_for(identity, isn, keys) else { return };
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
@@ -147,7 +153,8 @@ fn check(ops: *mut bpf_sock_ops) {
     } else {
         maps::count(Counter::TagVerified);
     }
-    maps::keep_socket_tag(socket, checked.store());
+    let stored = checked.store();
+    maps::keep_socket_tag(socket, SocketTag { identity: tag::from_wire(stored.identity), ..stored });
 }
 
 #[inline(always)]

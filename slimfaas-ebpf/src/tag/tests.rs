@@ -212,3 +212,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_nodes_tag_shows_whether_its_destination_was_translated() {
+    let (pod, service) = (u32::from_ne_bytes([10, 244, 0, 10]), u32::from_ne_bytes([10, 96, 0, 10]));
+    assert_eq!(from_wire(on_wire(Identity::NODE, service)), Identity::NODE);
+    assert!(is_translated(on_wire(Identity::NODE, service), pod));
+    assert!(!is_translated(on_wire(Identity::NODE, pod), pod));
+    assert_eq!((on_wire(Identity(7), service), from_wire(Identity(7))), (Identity(7), Identity(7)));
+    assert!(!is_translated(Identity(7), pod) && !is_translated(Identity::NODE, pod));
+}

@@ -82,6 +82,27 @@ fn direct_connections_are_counted_however_they_end() {
 }
 
 #[test]
+fn a_nodes_process_counts_if_it_connects_by_a_service() {
+    with_fixture("a_nodes_process_counts", |fixture| {
+        let node = CountingNode::new(fixture)?;
+        let mut server = node.start("shop/orders")?;
+        server.send("listen-plainly [::]:8080")?;
+        let rules = "add table ip kube; add chain ip kube out { type nat hook output priority -100; }; \
+                     add rule ip kube out ip daddr 127.96.0.1 dnat to 127.0.0.2";
+        node.network.run(&["nft", rules])?;
+        let mut process = Actor::start(&node.network.name, &node.setup.node)?;
+        let _agent = node.setup.start_agent_with(&[])?;
+        node.wait_report("the pod is reported", |report| report.version == 0)?;
+        for address in ["127.0.0.2", "[::1]", "[::ffff:127.0.0.2]", "127.96.0.1", "[::ffff:127.96.0.1]"] {
+            ensure!(process.send(&format!("connect {address}:8080"))? == "connected");
+        }
+        node.wait_report("only the translated ones count", |report| {
+            (report.open, report.passive) == (2, Some(3)) && report.callers == ["a process of a node"]
+        })
+    });
+}
+
+#[test]
 fn probes_scrapes_gateways_replicas_and_excluded_callers_do_not_count() {
     with_fixture("probes_and_scrapes_do_not_count", |fixture| {
         let node = CountingNode::new(fixture)?;

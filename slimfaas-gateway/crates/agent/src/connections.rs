@@ -30,7 +30,11 @@ pub(crate) fn report(
     let is_recent = |caller: &Connections| Duration::from_nanos(caller.used_at) + RECENT >= used_at;
     let mut callers: Vec<_> = callers.iter().filter(|(_, it)| open(it.direct) > 0 || is_recent(it)).collect();
     callers.sort_unstable_by_key(|(_, it)| Reverse((open(it.direct) > 0, it.used_at)));
-    let name = |caller: &Identity| workloads.get(caller).map_or("an unidentified client".to_owned(), PodOwner::shown);
+    let name = |caller: &Identity| match workloads.get(caller) {
+        Some(workload) => workload.shown(),
+        None if *caller == Identity::NODE => "a process of a node".to_owned(),
+        None => "an unidentified client".to_owned(),
+    };
     PodConnections {
         namespace: pod.owner.namespace.to_string(),
         function: pod.owner.name.to_string(),

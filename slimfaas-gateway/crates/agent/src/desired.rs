@@ -134,8 +134,13 @@ mod tests {
             let entry = IdentityEntry { namespace, name: digest(3), ..IdentityEntry::default() };
             let rule = |caller| self.rules.get(&RuleKey { pod: 0, caller }).copied().unwrap_or_default();
             let rules = policy::matching_rules(&entry, rule);
-            let sender =
-                SynSender { check: TagCheck::Valid(Identity(9)), entry: Some(&entry), rules, is_loopback: false };
+            let sender = SynSender {
+                check: TagCheck::Valid(Identity(9)),
+                entry: Some(&entry),
+                rules,
+                is_loopback: false,
+                is_translated: false,
+            };
             let (guard, port) = (self.guards.get(&0), self.ports.get(&PortKey::new(0, 0)).copied().unwrap_or_default());
             guard.is_some_and(|guard| !policy::is_guarded(guard.flags, port))
                 || policy::decide_guard(&sender, guard, port).allows()

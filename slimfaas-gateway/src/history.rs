@@ -93,6 +93,13 @@ impl History {
             waiting: live.waiting(),
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
         });
+        if verdict.state == FunctionState::Asleep && function.replicas_requested == 0 {
+            if let Some(service) = function.services.all.iter().find(|service| !service.reason.is_empty()) {
+                verdict.text += &format!(" Service {}: {}.", service.name, service.reason);
+            } else if function.services.all.is_empty() && live.direct.last_use().is_some() {
+                verdict.text += " Callers of its own Services are refused; see SlimFaas/WakeOnService.";
+            }
+        }
         if live.protection.lock().is_unprotected() {
             verdict.state = FunctionState::Attention;
             verdict.text.insert_str(0, "The guard of its pods is missing or unconfirmed. ");

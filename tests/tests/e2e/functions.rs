@@ -89,8 +89,8 @@ impl Workload<'_> {
 /// Returns the spec of a pod whose `container` runs a `tool` of this machine, which may need further `directories`.
 pub(super) fn with_host_directories(mut container: Value, tool: &Path, directories: &[&str]) -> Result<Value> {
     let tools = tool.parent().and_then(Path::parent).and_then(Path::to_str).context("a tool is in a directory")?;
-    let mut all = vec!["/usr", "/bin", "/lib", "/lib64", "/etc", tools];
-    all.extend(directories.iter().filter(|dir| !Path::new(dir).starts_with("/usr")));
+    let mut all = vec!["/usr", "/bin", "/lib", "/lib64", "/etc"];
+    all.extend([&tools].into_iter().chain(directories).filter(|dir| !Path::new(dir).starts_with("/usr")));
     let named = || all.iter().enumerate().map(|(at, dir)| (format!("v{at}"), dir));
     container["image"] = json!("slimfaas-example:dev");
     container["imagePullPolicy"] = json!("Never");

@@ -88,8 +88,9 @@ fn services_wake_functions_and_bypass_the_gateway_while_they_are_awake() -> Resu
         std::thread::scope(|scope| {
             let in_use = scope.spawn(|| direct_use_keeps_any_function_up(&fixture, &callers[0]));
             let ineligible = scope.spawn(|| an_ineligible_function_says_why_and_can_be_proxied(&fixture, &callers[0]));
+            let ports = scope.spawn(|| any_port_and_protocol_wakes_but_no_own_call(&fixture, &callers[1]));
             let application = application::sleeps_and_wakes(&fixture, &callers[0]);
-            [in_use, ineligible]
+            [in_use, ineligible, ports]
                 .into_iter()
                 .try_for_each(|part| part.join().expect("errors are returned"))
                 .and(application)
@@ -147,6 +148,32 @@ fn an_ineligible_function_says_why_and_can_be_proxied(fixture: &Fixture, pod: &P
     let inside = http1::get(pod.at(8080), "/call?url=http://proxied/headers")?;
     ensure!(inside.status == 200 && inside.text().contains("proxied"), "{}", inside.text());
     fixture.wait_replicas("deployment", "proxied", 0, TIMEOUT)
+}
+
+fn any_port_and_protocol_wakes_but_no_own_call(fixture: &Fixture, pod: &PodInfo) -> Result<()> {
+    let workload = Workload { name: "ports", annotations: &[FUNCTION, WAKE, (IDLE, "3")], ..Workload::default() };
+    let ports = [(80, 8080), (81, 8080), (82, 9000)]
+        .map(|(port, to)| json!({"name": format!("p{port}"), "port": port, "targetPort": to}));
+    let spec = json!({"selector": {"app": "ports"}, "ports": ports});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "ports"}, "spec": spec});
+    fixture.apply(&format!("{}{service}", workload.yaml()))?;
+    wait_state(fixture, pod, "ports", "Held")?;
+    let why = ask(fixture, pod, "/status-function/ports/history")?;
+    ensure!(why.contains("its port 82 does not wake the function"), "{why}");
+    // A method in lower case does not look like HTTP, so the gateway relays it and adds no header.
+    let (second, relayed) = (fixture.service_address("ports", 81)?, "get /headers HTTP/1.1\r\nhost: a\r\n\r\n");
+    let answer = wait("the second port wakes it", TIMEOUT, || http1::request(second, relayed).map(Some))?;
+    ensure!(
+        !answer.text().contains("x-forwarded-for") && fixture.replicas("deployment", "ports")? == 1,
+        "{}",
+        answer.text()
+    );
+    wait("it sleeps although it calls its own Service", TIMEOUT, || {
+        for own in fixture.list("pods", "app=ports")?.iter().filter_map(PodInfo::of) {
+            let _may_be_gone = enter(fixture, &own).and_then(|mut own| own.send(&format!("post {second} 1")));
+        }
+        Ok((fixture.replicas("deployment", "ports")? == 0).then_some(()))
+    })
 }
 
 fn an_awake_function_needs_no_gateway(fixture: &Fixture, pod: &PodInfo) -> Result<()> {

@@ -122,10 +122,14 @@ impl ObservedServices {
                 let (Some((_, service)), Some(gateway), Some(pod_port)) = (service, gateway, slice.pod_port) else {
                     continue;
                 };
-                let Some((_, port)) = service.ports.iter().find(|(name, _)| *name == slice.port_name) else { continue };
+                let ports: Vec<_> = service.ports.iter().filter(|(name, _)| slice.port_names.contains(name)).collect();
+                if ports.len() != slice.port_names.len() {
+                    continue;
+                }
+                let of_address = |&ip| ports.iter().map(move |(_, port)| (SocketAddr::new(ip, *port), None));
                 let to = SocketAddr::new(gateways[gateway], slice.gateway_port);
                 let pods = addresses.get(&slice.function).into_iter().flatten();
-                let sources: Vec<_> = (service.addresses.iter().map(|ip| (SocketAddr::new(*ip, *port), None)))
+                let sources: Vec<_> = (service.addresses.iter().flat_map(of_address))
                     .chain(pods.map(|(ip, owner)| (SocketAddr::new(*ip, pod_port), Some(*owner))))
                     .filter(|(from, _)| from.is_ipv6() == to.is_ipv6())
                     .collect();
@@ -187,7 +191,7 @@ mod tests {
         let slice = ServiceSlice {
             function: FunctionId::new(namespace, name),
             service: name.into(),
-            port_name: "http".into(),
+            port_names: vec!["http".into()],
             gateway_port: 20_000,
             pod_port: Some(8080),
             is_ipv6: false,

@@ -31,7 +31,7 @@ pub struct ServiceStatus {
     pub port: Option<u16>,
     /// The path of new connections.
     pub state: ServiceState,
-    /// The reason for [`ServiceState::NotUsed`], with its remedy; otherwise empty.
+    /// The reason why the Service or some of its ports cannot wake the function, with its remedy; otherwise empty.
     pub reason: String,
 }
 

@@ -205,7 +205,8 @@ async fn serve_connection(
     let gateway = Arc::clone(&connection.core.gateway);
     let _open = gateway.stats.connection();
     if let Some(service) = &connection.service
-        && let Some(function) = connection.service_function().filter(|function| function.spec.is_tcp)
+        && let Some(function) = connection.service_function()
+        && Box::pin(service.is_relayed(&function, &stream)).await
     {
         return Box::pin(service::relay(stream, &connection, service, function)).await;
     }

@@ -33,6 +33,9 @@ use crate::{Core, Forwarded, forward, visibility};
 /// Delay before another attempt to bind a port.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// Time after which a silent client counts as one of another protocol than HTTP.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Prometheus and compatible collectors send this header with each scrape.
 const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 
@@ -54,6 +57,8 @@ pub(crate) struct ServiceClient {
     pub(crate) is_admitted: bool,
     /// The function's annotations exempt the client from waking it.
     is_passive: bool,
+    /// The client's bytes would reach a pod unchanged if the function were awake, so any protocol may.
+    may_relay: bool,
     /// Asks an HTTP/2 client to reconnect, which takes it to a pod.
     pub(crate) goaway: Notify,
 }
@@ -77,10 +82,12 @@ impl ServiceClient {
         let is_internal = !is_outside && visibility::is_internal(&caller, id, spec);
         let is_checked_here =
             spec.has_private_paths() && (spec.is_tcp || function.services.is_switched() && !is_proxied);
+        let is_replica = matches!(&caller, Caller::Pod { workload, .. } if workload == id);
         let client = Self {
             function: id.clone(),
             is_admitted: is_checked_here,
-            is_passive: spec.passive_callers.iter().any(selects),
+            is_passive: is_replica && !is_proxied || spec.passive_callers.iter().any(selects),
+            may_relay: function.services.is_switched() && !is_proxied && !is_callback,
             goaway: Notify::new(),
         };
         if is_checked_here && !is_internal && !is_allowed || is_callback && spec.is_tcp {
@@ -90,9 +97,37 @@ impl ServiceClient {
         Some(client)
     }
 
+    /// Returns whether the connection is relayed as bytes: by the function's annotation, or because it is not HTTP.
+    pub(crate) async fn is_relayed(&self, function: &Function, stream: &TcpStream) -> bool {
+        if function.spec.is_tcp || !self.may_relay {
+            return function.spec.is_tcp;
+        }
+        let mut start = [0; 64];
+        match tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut start)).await {
+            Ok(read) => read.is_ok_and(|length| !may_be_http(&start[..length])),
+            // In protocols such as MySQL's, the server speaks first.
+            Err(_elapsed) => true,
+        }
+    }
+
     /// Returns whether a request must neither wake the function nor keep it awake.
     pub(crate) fn is_passive(&self, head: &request::Parts) -> bool {
         self.is_passive || head.headers.contains_key(SCRAPE_HEADER)
+    }
+}
+
+/// Returns whether a connection's first bytes may begin a request line or the HTTP/2 preface.
+fn may_be_http(start: &[u8]) -> bool {
+    let method = start.iter().take_while(|byte| byte.is_ascii_uppercase() || **byte == b'-').count();
+    match &start[method..] {
+        [] | [b' '] => true,
+        [b' ', target @ ..] => {
+            method > 0
+                && [&b"/"[..], b"*", b"http:", b"https:"]
+                    .iter()
+                    .any(|form| form.iter().zip(target).all(|(a, b)| a == b))
+        }
+        _ => false,
     }
 }
 
@@ -224,5 +259,21 @@ impl Offer for TcpOffer {
 
     fn status(_: &TcpStream) -> StatusCode {
         StatusCode::OK
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_protocols_are_told_from_http() {
+        for start in ["", "GE", "GET ", "GET /a HTTP/1.1", "PRI * HTTP/2.0", "M-SEARCH *", "GET ht", "GET http://a/"] {
+            assert!(may_be_http(start.as_bytes()), "{start:?}");
+        }
+        // PostgreSQL, TLS, Redis in both forms, AMQP, memcached and SSH.
+        for start in ["\0\0\0\x08", "\x16\x03\x01", "*1\r\n", "GET key\r\n", "AMQP\0", "get /a", "SSH-2.0"] {
+            assert!(!may_be_http(start.as_bytes()), "{start:?}");
+        }
     }
 }

@@ -169,9 +169,9 @@ impl PodPorts {
         }
     }
 
-    /// Returns the port of `service` that leads to the pod's port `number`.
-    pub(super) fn leading_to<'a>(&self, number: u16, service: &'a ServiceFacts) -> Option<&'a ServicePort> {
-        service.ports.iter().find(|port| self.target(port) == Some(number))
+    /// Returns whether a Service's `port` leads to the pod's port `number`.
+    pub(super) fn leads_to(&self, number: u16, port: &ServicePort) -> bool {
+        self.target(port) == Some(number)
     }
 
     fn target(&self, port: &ServicePort) -> Option<u16> {

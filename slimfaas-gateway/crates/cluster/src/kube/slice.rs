@@ -24,6 +24,7 @@ const CLOSING: &str = "slimfaas.io/closing";
 /// Limits on what is read of a slice, which a tenant may have written.
 const NAME_MAX: usize = 253;
 const GATEWAYS_MAX: usize = 16;
+pub(super) const PORTS_MAX: usize = 8;
 
 /// The content of one slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +33,8 @@ pub struct ServiceSlice {
     pub function: FunctionId,
     /// Name of the Service.
     pub service: String,
-    /// Name of the Service's port; empty if it has none.
-    pub port_name: String,
+    /// Names of the Service's ports that lead to the function's port. A Service's only port may have an empty name.
+    pub port_names: Vec<String>,
     /// The function's port on the gateways.
     pub gateway_port: u16,
     /// The port of the function's pods; `None` if the Service has no selector, so that nothing is redirected.
@@ -58,7 +59,13 @@ impl ServiceSlice {
         Some(Self {
             function: FunctionId::new(&object.namespace()?, annotation(FUNCTION)?),
             service: object.labels().get(SERVICE_NAME).filter(|name| object.name_any() == name_for(name))?.clone(),
-            port_name: port.name.clone().unwrap_or_default(),
+            port_names: object
+                .ports
+                .iter()
+                .flatten()
+                .take(PORTS_MAX)
+                .map(|it| it.name.clone().unwrap_or_default())
+                .collect(),
             gateway_port: port.port?.try_into().ok()?,
             pod_port: annotation(POD_PORT).and_then(|text| text.parse().ok()),
             is_ipv6: object.address_type == "IPv6",
@@ -78,6 +85,7 @@ impl ServiceSlice {
         let is_active = self.mode != SliceMode::Standby;
         let conditions = json!({"ready": is_active, "serving": true, "terminating": !is_active});
         let endpoint = |(address, node): &(IpAddr, Option<Arc<str>>)| json!({"addresses": [address], "nodeName": node.as_deref(), "conditions": conditions});
+        let port = |name| json!({"name": name, "port": self.gateway_port, "protocol": "TCP"});
         let mut annotations = json!({FUNCTION: &*self.function.name});
         if let Some(port) = self.pod_port {
             annotations[POD_PORT] = port.to_string().into();
@@ -99,7 +107,7 @@ impl ServiceSlice {
                 ],
             },
             "addressType": if self.is_ipv6 { "IPv6" } else { "IPv4" },
-            "ports": [{"name": self.port_name, "port": self.gateway_port, "protocol": "TCP"}],
+            "ports": self.port_names.iter().map(port).collect::<Vec<_>>(),
             "endpoints": self.gateways.iter().map(endpoint).collect::<Vec<_>>(),
         })
     }
@@ -135,7 +143,7 @@ mod tests {
         ServiceSlice {
             function: FunctionId::new(namespace, "orders"),
             service: "orders-http".to_owned(),
-            port_name: "http".to_owned(),
+            port_names: vec!["http".to_owned(), "alt".to_owned()],
             gateway_port: 20_017,
             pod_port: Some(8080),
             is_ipv6: false,

@@ -346,7 +346,7 @@ impl SwitchedFunction {
                     let error = self.write_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
                     (ServiceState::NotUsed, format!("its EndpointSlice is not written yet{error}"))
                 }
-                (Ok(_), Some(slice)) => (state_of(slice, function), String::new()),
+                (Ok(_), Some(slice)) => (state_of(slice, function), route.describe_other_ports()),
             };
             ServiceStatus {
                 name: route.service.clone(),
@@ -431,7 +431,7 @@ impl SwitchedFunction {
             Some(ServiceSlice {
                 function: id.clone(),
                 service: route.service.clone(),
-                port_name: route.port.as_ref().ok()?.0.clone(),
+                port_names: route.port.as_ref().ok()?.0.clone(),
                 gateway_port: self.port?,
                 pod_port: route.pod_port,
                 is_ipv6: *is_ipv6,

@@ -11,6 +11,7 @@ use slimfaas_model::visibility::DirectAccess;
 use super::{Index, Parsed, Tracked};
 use crate::kube::pod::PodOwner;
 use crate::kube::services::ServiceFacts;
+use crate::kube::slice::PORTS_MAX;
 
 /// Maximum number of Services of one function that get a slice.
 const SERVICES_MAX: usize = 16;
@@ -21,8 +22,27 @@ pub(crate) struct ServiceRoute {
     pub(crate) service: String,
     /// The port of the function's pods; `None` if the Service has no selector.
     pub(crate) pod_port: Option<u16>,
-    /// Name and number of the Service's port, or the reason why the Service is not used.
-    pub(crate) port: Result<(String, u16), &'static str>,
+    /// Names of the Service's ports that wake the function and number of the first, or why the Service is not used.
+    pub(crate) port: Result<(Vec<String>, u16), &'static str>,
+    /// The Service's other TCP ports.
+    pub(crate) other_ports: Vec<i32>,
+}
+
+impl ServiceRoute {
+    /// Describes the ports on which callers of a sleeping function are refused; empty if there are none.
+    pub(crate) fn describe_other_ports(&self) -> String {
+        let ports: Vec<String> = self.other_ports.iter().map(ToString::to_string).collect();
+        match &ports[..] {
+            [] => String::new(),
+            [port] => {
+                format!("its port {port} does not wake the function; only the function's port does (SlimFaas/Port)")
+            }
+            _ => format!(
+                "its ports {} do not wake the function; only the function's port does (SlimFaas/Port)",
+                ports.join(", ")
+            ),
+        }
+    }
 }
 
 /// The ready gateways with their nodes, and whether their addresses are IPv6.
@@ -50,11 +70,20 @@ impl Index {
         let named = self.naming.get(id).into_iter().flatten().filter_map(|uid| self.services.get(uid));
         let route = |service: &Arc<ServiceFacts>| {
             let has_selector = service.function.is_none();
-            let port = if has_selector { ports.leading_to(pod_port, service) } else { service.ports.first() };
+            let leads = |port: &&ServicePort| !has_selector || ports.leads_to(pod_port, port);
+            let port: Vec<_> =
+                service.ports.iter().filter(leads).take(if has_selector { PORTS_MAX } else { 1 }).collect();
+            let other_ports =
+                service.ports.iter().filter(|it| !port.contains(it)).map(|it| it.port).take(PORTS_MAX).collect();
             let is_shared = self.is_shared.get(&service.uid) == Some(&true);
             let port =
-                of_function.filter(|_| has_selector).map_or_else(|| usable(service, port, is_shared, is_ipv6), Err);
-            ServiceRoute { service: service.name.clone(), pod_port: has_selector.then_some(pod_port), port }
+                of_function.filter(|_| has_selector).map_or_else(|| usable(service, &port, is_shared, is_ipv6), Err);
+            ServiceRoute {
+                service: service.name.clone(),
+                pod_port: has_selector.then_some(pod_port),
+                port,
+                other_ports,
+            }
         };
         let mut routes: Vec<_> = selecting.iter().chain(named).map(route).collect();
         routes.sort_by(|one, other| one.service.cmp(&other.service));
@@ -101,11 +130,12 @@ fn obstacle_of(spec: &FunctionSpec) -> Option<&'static str> {
 
 fn usable(
     service: &ServiceFacts,
-    port: Option<&ServicePort>,
+    ports: &[&ServicePort],
     is_shared: bool,
     is_ipv6: bool,
-) -> Result<(String, u16), &'static str> {
-    let port = port.and_then(|port| Some((port.name.clone().unwrap_or_default(), port.port.try_into().ok()?)));
+) -> Result<(Vec<String>, u16), &'static str> {
+    let names = ports.iter().map(|port| port.name.clone().unwrap_or_default()).collect();
+    let port = ports.first().and_then(|port| Some((names, port.port.try_into().ok()?)));
     Err(if service.is_headless {
         "it is headless, so its clients connect to pods; add a Service with a cluster IP"
     } else if is_shared {

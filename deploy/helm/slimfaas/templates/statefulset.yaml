@@ -40,7 +40,7 @@ spec:
         - name: {{ . | quote }}
         {{- end }}
       {{- end }}
-      {{- with .Values.priorityClassName }}
+      {{- with .Values.priorityClassName | default (ternary (printf "slimfaas-%s" .Release.Namespace) "" .Values.releaseRequests.enabled) }}
       priorityClassName: {{ . | quote }}
       {{- end }}
       {{- with .Values.nodeSelector }}

@@ -92,6 +92,9 @@ fn replaces_starved_pods(fixture: &Fixture, cordon: Cordon<'_>, resource: &str, 
         names().filter_map(|name| was(name).transpose()).collect()
     };
     ensure!(replaced()?.is_empty());
+    // A deferred resize would count, and keep even a gateway off the node.
+    let [_, node] = fixture.cluster.two_nodes()?;
+    wait("the node is not overbooked", TIMEOUT, || free(fixture, &node, resource).map(Some))?;
     drop(cordon);
     let name = wait("a pod is replaced", TIMEOUT, || Ok(replaced()?.first().copied()))?;
     wait("the function has one pod with its requests again", TIMEOUT, || {
@@ -169,7 +172,7 @@ fn free(fixture: &Fixture, node: &str, resource: &str) -> Result<u128> {
     let containers =
         pods["items"].as_array().into_iter().flatten().filter_map(|pod| pod["spec"]["containers"].as_array());
     let requested: u128 = containers.flatten().map(|container| amount(&container["resources"]["requests"])).sum();
-    Ok(amount(&get(&["node", node])?["status"]["allocatable"]) - requested)
+    amount(&get(&["node", node])?["status"]["allocatable"]).checked_sub(requested).context("more is requested")
 }
 
 /// Keeps new pods off a node until it is dropped.

@@ -23,7 +23,7 @@ use slimfaas_table::FunctionReport;
 use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
 
-use self::resources::Replacement;
+use self::resources::{Replacement, ResizeState};
 use super::Uid;
 use super::autoscalers::{AutoscalerFacts, Autoscalers};
 use super::failure::StartEvents;
@@ -76,7 +76,7 @@ struct TrackedPod {
     /// The instance of the serving container that Kubernetes has reported as ready: from then on only its readiness
     /// counts.
     was_ready: Option<i32>,
-    replacement: Option<Replacement>,
+    resize: ResizeState,
 }
 
 /// The parts of the table that a change may affect.
@@ -218,7 +218,7 @@ impl Index {
         let port = facts.ports.choose(&facts.owner.name, services, self.templates.fixed_pod_port());
         let probe = former.as_ref().and_then(|former| former.probe).filter(|probe| is_current(*probe, &facts, &port));
         let probe = probe.or_else(|| ProbeResult::of_kubelet(&facts, port.number));
-        let replacement = former.as_ref().and_then(|former| former.replacement);
+        let resize = former.as_ref().map(|former| former.resize.clone()).unwrap_or_default();
         let was_ready = if facts.ready { Some(facts.instance) } else { former.and_then(|former| former.was_ready) };
         self.by_owner.entry(facts.owner.clone()).or_default().insert(Uid::clone(&uid));
         if let Some(ip) = own_address(&facts) {
@@ -229,7 +229,7 @@ impl Index {
             let entry = (facts.trust == Trust::Trusted, Uid::clone(&uid));
             self.by_digest.entry(digest(&facts.owner)).or_default().insert(entry);
         }
-        self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready, replacement });
+        self.pods.insert(uid, TrackedPod { facts, port, probe, was_ready, resize });
         if unchanged { Affected::default() } else { Affected::function(function) }
     }
 
@@ -329,13 +329,13 @@ impl Index {
         let target = facts.ip.and_then(|ip| self.target(id, &facts.name, ip, port, &declared).ok());
         let (url, direct_url) = target.map_or((None, None), |urls| (Some(urls.calls), urls.direct));
         let state = match pod.state() {
-            PodState::Ready if pod.replacement == Some(Replacement::Draining) => PodState::Terminating,
+            PodState::Ready if pod.resize.replacement == Some(Replacement::Draining) => PodState::Terminating,
             // A Service routes only to pods that the kubelet calls ready, and DNS would cache an earlier lookup.
             PodState::Ready if !facts.ready && url.as_ref().is_some_and(|url| url.is_service) => PodState::Starting,
             state => state,
         };
         let message = facts.failure.as_ref().map(|failure| failure.message.as_str().into());
-        let message = message.or_else(|| Some(pod.replacement?.describe(facts).into()));
+        let message = message.or_else(|| Some(pod.resize.replacement?.describe().into()));
         Pod { name: Arc::clone(&facts.name), url, direct_url, state, message }
     }
 

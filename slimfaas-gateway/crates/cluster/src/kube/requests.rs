@@ -34,8 +34,8 @@ pub(super) struct PodRequests {
     was_resized: bool,
     /// The reason why the pod cannot release its requests, with the remedy.
     pub(super) obstacle: Option<&'static str>,
-    /// The kubelet's reason for deferring or refusing a resize.
-    pub(super) pending: Option<String>,
+    /// The kubelet has deferred or refused a resize.
+    is_pending: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -92,7 +92,7 @@ impl PodRequests {
             containers: spec.containers.iter().enumerate().map(read).collect(),
             was_resized: !resizes.is_empty(),
             obstacle: None,
-            pending: pending.and_then(|condition| condition.message.clone()),
+            is_pending: pending.is_some(),
         };
         let can_record = !pod.managed_fields().is_empty() && requests.manager().len() <= MANAGER_MAX;
         requests.obstacle = obstacle(spec, status, can_record);
@@ -130,18 +130,30 @@ impl PodRequests {
 
     /// Returns the patch that leads to `release`, or `None` if the spec has these requests.
     pub(super) fn patch(&self, release: Release, percent: u8) -> Option<ResizePatch> {
+        let share = |amount, is_released| if is_released { kept(amount, percent) } else { amount };
+        let manager = if release == Release::Nothing { FIELD_MANAGER.to_owned() } else { self.manager() };
+        self.patch_to(manager, |container| Resources {
+            cpu_millis: share(container.original.cpu_millis, release != Release::Nothing),
+            memory_bytes: share(container.original.memory_bytes, release == Release::CpuAndMemory),
+        })
+    }
+
+    /// Returns the patch that withdraws a restore which the kubelet has not granted. The scheduler counts a pending
+    /// resize in full, so it would keep every other pod off the node, even a restarting gateway.
+    pub(super) fn withdrawal(&self) -> Option<ResizePatch> {
+        let patch = self.patch_to(self.manager(), |container| container.desired.zip(container.allocated, u64::min));
+        patch.filter(|_| self.was_resized && self.is_pending)
+    }
+
+    fn patch_to(&self, manager: String, target: impl Fn(&ContainerRequests) -> Resources) -> Option<ResizePatch> {
         let change = |container: &ContainerRequests| {
-            let ContainerRequests { name, original, desired, .. } = container;
-            let share = |amount, is_released| if is_released { kept(amount, percent) } else { amount };
-            let cpu = share(original.cpu_millis, release != Release::Nothing);
-            let memory = share(original.memory_bytes, release == Release::CpuAndMemory);
-            let cpu = (cpu != desired.cpu_millis).then(|| ("cpu", format!("{cpu}m")));
-            let memory = (memory != desired.memory_bytes).then(|| ("memory", show_bytes(memory)));
+            let (Resources { cpu_millis, memory_bytes }, desired) = (target(container), container.desired);
+            let cpu = (cpu_millis != desired.cpu_millis).then(|| ("cpu", format!("{cpu_millis}m")));
+            let memory = (memory_bytes != desired.memory_bytes).then(|| ("memory", show_bytes(memory_bytes)));
             let requests: Value = cpu.into_iter().chain(memory).collect();
-            (requests != json!({})).then(|| json!({"name": **name, "resources": {"requests": requests}}))
+            (requests != json!({})).then(|| json!({"name": *container.name, "resources": {"requests": requests}}))
         };
         let containers: Vec<Value> = self.containers.iter().filter_map(change).collect();
-        let manager = if release == Release::Nothing { FIELD_MANAGER.to_owned() } else { self.manager() };
         (!containers.is_empty()).then(|| ResizePatch { manager, body: json!({"spec": {"containers": containers}}) })
     }
 
@@ -193,24 +205,40 @@ fn show_bytes(bytes: u64) -> String {
     if bytes.is_multiple_of(MIB) { format!("{}Mi", bytes / MIB) } else { bytes.to_string() }
 }
 
-/// Applies the rules of in-place resize (KEP-1287).
-fn obstacle(spec: &PodSpec, status: &PodStatus, can_record: bool) -> Option<&'static str> {
+const GUARANTEED: &str =
+    "its pods have the QoS class Guaranteed, which a resize must not change; set a request below its limit";
+
+/// Applies the rules of in-place resize (KEP-1287) that a pod template decides.
+pub(super) fn template_obstacle(spec: &PodSpec) -> Option<&'static str> {
     let mut policies = spec.containers.iter().flat_map(|container| container.resize_policy.iter().flatten());
+    let is_guaranteed = |container: &Container| {
+        let limits = amounts(&container.resources.iter().flat_map(|it| &it.limits).collect::<Vec<_>>());
+        limits.cpu_millis > 0 && limits.memory_bytes > 0 && limits == requests_of(container)
+    };
+    if spec.containers.iter().chain(spec.init_containers.iter().flatten()).all(is_guaranteed) {
+        Some(GUARANTEED)
+    } else if policies.any(|policy| policy.restart_policy == "RestartContainer") {
+        Some("a resize would restart a container; remove its resizePolicy")
+    } else {
+        None
+    }
+}
+
+/// Applies all rules to a pod, whose resources admission control may have changed.
+fn obstacle(spec: &PodSpec, status: &PodStatus, can_record: bool) -> Option<&'static str> {
     let statuses = || status.container_statuses.iter().flatten();
     let has_requests = spec.containers.iter().any(|container| !requests_of(container).is_zero());
     let is_running = status.phase.as_deref() == Some("Running") && statuses().all(|own| own.ready);
     if !has_requests || spec.resources.is_some() {
         Some("its pods have no requests of their own for each container; set resources.requests in the containers")
     } else if status.qos_class.as_deref() == Some("Guaranteed") {
-        Some("its pods have the QoS class Guaranteed, which a resize must not change; set a request below its limit")
-    } else if policies.any(|policy| policy.restart_policy == "RestartContainer") {
-        Some("a resize would restart a container; remove its resizePolicy")
+        Some(GUARANTEED)
     } else if is_running && statuses().all(|own| own.allocated_resources.is_none()) {
         Some("its node cannot resize pods in place, which needs Kubernetes 1.33")
     } else if !can_record {
         Some("the original requests cannot be recorded: its pods have too many containers, or no managedFields")
     } else {
-        None
+        template_obstacle(spec)
     }
 }
 
@@ -268,7 +296,11 @@ mod tests {
         let restore = released.patch(Release::Nothing, 0).expect("a change");
         assert_eq!((&*restore.manager, requests(&restore)), ("slimfaas", &json!({"cpu": "251m", "memory": "500Mi"})));
 
-        let deferred = read(pod(FULL, LOW, "slimfaas", &["cpu", "memory"]));
+        let mut deferred = pod(FULL, LOW, "slimfaas", &["cpu", "memory"]);
+        assert_eq!(read(deferred.clone()).withdrawal(), None, "the kubelet has not decided yet");
+        deferred["status"]["conditions"] = json!([{"type": "PodResizePending", "status": "True"}]);
+        let deferred = read(deferred);
+        assert_eq!(deferred.withdrawal(), Some(release));
         assert!(deferred.is_reduced() && deferred.released().is_zero());
         assert!(!read(pod(FULL, FULL, "slimfaas", &["cpu", "memory"])).is_reduced());
     }
@@ -304,6 +336,11 @@ mod tests {
         let restart = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
         let many = vec![json!({"name": "a", "resources": {"requests": {"cpu": "100m", "memory": "100Mi"}}}); 12];
         check("/status/qosClass", json!("Guaranteed"), "Guaranteed");
+        check(
+            "/spec/containers",
+            json!([{"name": "main", "resources": {"limits": {"cpu": "1", "memory": "1Gi"}}}]),
+            "Guaranteed",
+        );
         check("/spec/containers/1/resizePolicy", restart, "restart");
         check("/spec/containers/1/resources", json!({}), "no requests");
         check("/status/containerStatuses/0/allocatedResources", Value::Null, "1.33");

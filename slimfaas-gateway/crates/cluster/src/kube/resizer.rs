@@ -19,7 +19,7 @@ use slimfaas_table::view::Function;
 use tokio::task::JoinSet;
 
 use super::index::Index;
-use super::index::resources::Replacement;
+use super::index::resources::{Replacement, ResizeState};
 use super::pod::PodFacts;
 use super::requests::{PodRequests, Release, ResizePatch};
 use super::workload::Workload;
@@ -39,6 +39,8 @@ const DIRECT_PAUSE: Duration = Duration::from_secs(5);
 const REWRITE_DELAY: Duration = Duration::from_secs(1);
 /// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Delay before a thawed pod asks for its requests again, after its kubelet had no room.
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(20);
 /// Delay after a failed release. Its usual cause, a LimitRange, rarely changes.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(300);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +61,7 @@ struct ResizedPod {
     reduced_since: Option<Tick>,
     draining_since: Option<Tick>,
     is_writing: bool,
-    /// The kind of the last write, and the time before which it is not repeated.
+    /// A kind of write that the last one has postponed, and until when.
     backoff: Option<(WriteKind, Tick)>,
     last_error: Option<String>,
 }
@@ -67,6 +69,7 @@ struct ResizedPod {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Resize(Release),
+    Withdraw,
     Evict,
 }
 
@@ -108,10 +111,14 @@ impl Resizer {
                 let stage = state.advance(is_reduced, may_drain && can_spare(function, &pod.name), now);
                 // One pod at a time, since there is one extra replica.
                 may_drain &= stage != Some(Replacement::Draining);
-                stages.push((Uid::clone(&pod.uid), stage));
-                let (kind, patch) = match state.is_drained(function, &pod.name, now) {
-                    true => (WriteKind::Evict, None),
-                    false => (WriteKind::Resize(release), requests.patch(release, percent)),
+                let is_release =
+                    matches!(state.backoff, Some((WriteKind::Resize(Release::Cpu | Release::CpuAndMemory), _)));
+                let rejection = state.last_error.clone().filter(|_| is_release);
+                stages.push((Uid::clone(&pod.uid), ResizeState { replacement: stage, rejection }));
+                let (kind, patch) = match requests.withdrawal().filter(|_| release == Release::Nothing) {
+                    _ if state.is_drained(function, &pod.name, now) => (WriteKind::Evict, None),
+                    Some(patch) => (WriteKind::Withdraw, Some(patch)),
+                    None => (WriteKind::Resize(release), requests.patch(release, percent)),
                 };
                 let is_due = (kind == WriteKind::Evict || patch.is_some()) && state.may_write(kind, now);
                 if leads && is_due && self.writes.len() < WRITES_MAX {
@@ -124,7 +131,7 @@ impl Resizer {
                     });
                 }
             }
-            changed.extend(stages.iter().filter(|(uid, stage)| index.set_replacement(uid, *stage)).map(|_| id.clone()));
+            changed.extend(stages.iter().filter(|(uid, stage)| index.set_resize_state(uid, stage)).map(|_| id.clone()));
         }
         changed
     }
@@ -139,12 +146,16 @@ impl Resizer {
         }
         let Some(state) = self.functions.get_mut(&function).and_then(|pods| pods.get_mut(&uid)) else { return };
         let (delay, action) = match kind {
-            WriteKind::Resize(Release::Nothing) => (RETRY_DELAY, "restore the requests of"),
+            WriteKind::Resize(Release::Nothing) | WriteKind::Withdraw => (RETRY_DELAY, "restore the requests of"),
             WriteKind::Resize(_) => (RELEASE_RETRY_DELAY, "release the requests of"),
             WriteKind::Evict => (RETRY_DELAY, "evict"),
         };
-        let delay = if result.is_ok() { REWRITE_DELAY } else { delay };
-        (state.is_writing, state.backoff) = (false, Some((kind, Tick::of(clock::now()) + delay)));
+        let (postponed, delay) = match (kind, result.is_ok()) {
+            (WriteKind::Withdraw, true) => (WriteKind::Resize(Release::Nothing), RESTORE_RETRY_DELAY),
+            (_, true) => (kind, REWRITE_DELAY),
+            (_, false) => (kind, delay),
+        };
+        (state.is_writing, state.backoff) = (false, Some((postponed, Tick::of(clock::now()) + delay)));
         let error = result.err().map(|error| {
             cluster.permissions.explain(&error);
             if let kube::Error::Api(status) = error { status.message } else { error.to_string() }

@@ -56,6 +56,8 @@ pub(super) struct FunctionParts {
     pub(super) image: Option<Arc<str>>,
     /// Requests of one pod.
     pub(super) requests: Resources,
+    /// The reason why its pods cannot be resized.
+    pub(super) resize_obstacle: Option<&'static str>,
 }
 
 impl Workload {
@@ -151,6 +153,7 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
         annotations: annotations::relevant(annotations),
         ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
         image: image.map(Arc::from),
+        resize_obstacle: spec.and_then(requests::template_obstacle),
         requests: spec.map(requests::of_template).unwrap_or_default(),
     })
 }

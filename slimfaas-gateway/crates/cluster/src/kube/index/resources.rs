@@ -12,44 +12,56 @@ use crate::kube::requests::PodRequests;
 
 /// The stage in the replacement of a thawed pod that does not get its requests back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kube) enum Replacement {
+pub(crate) enum Replacement {
     /// The pod serves until another one is ready.
     Starved,
     /// The pod gets no new requests, and is evicted once its connections have ended.
     Draining,
 }
 
+/// The part of a pod's state that the resizer determines.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ResizeState {
+    pub(crate) replacement: Option<Replacement>,
+    /// The API server's reason for rejecting the last release; only the leader knows it.
+    pub(crate) rejection: Option<String>,
+}
+
 impl Index {
     /// Returns the state of a function's requests.
-    pub(in crate::kube) fn resources(&self, id: &FunctionId) -> FunctionResources {
+    pub(crate) fn resources(&self, id: &FunctionId) -> FunctionResources {
         let Some(workload) = self.function_workload(id) else { return FunctionResources::default() };
         FunctionResources {
             per_replica: workload.function.as_ref().map(|function| function.requests).unwrap_or_default(),
             released: self.resizable(id).map(|(_, requests)| requests.released()).sum(),
-            has_starved_pod: self.pods_of(workload).any(|pod| pod.replacement.is_some() && pod.facts.can_serve()),
+            has_starved_pod: self
+                .pods_of(workload)
+                .any(|pod| pod.resize.replacement.is_some() && pod.facts.can_serve()),
         }
     }
 
     /// Returns the function's serving pods that may release their requests, or have.
-    pub(in crate::kube) fn resizable(&self, id: &FunctionId) -> impl Iterator<Item = (&PodFacts, &PodRequests)> {
+    pub(crate) fn resizable(&self, id: &FunctionId) -> impl Iterator<Item = (&PodFacts, &PodRequests)> {
         let pods = self.function_workload(id).into_iter().flat_map(|workload| self.pods_of(workload));
         pods.filter(|pod| pod.facts.can_serve()).filter_map(|pod| Some((&pod.facts, pod.facts.requests.as_deref()?)))
     }
 
     /// Returns the percentage of their requests that the function's frozen pods release.
-    pub(in crate::kube) fn release_percent(&self, id: &FunctionId) -> u8 {
+    pub(crate) fn release_percent(&self, id: &FunctionId) -> u8 {
         let releases = |tracked: &Tracked| tracked.asks_to_release() && self.release_obstacle(tracked).is_none();
         if self.chosen(id).is_some_and(releases) { self.release_percent } else { 0 }
     }
 
-    /// Sets the stage of a pod's replacement, and returns whether it has changed.
-    pub(in crate::kube) fn set_replacement(&mut self, pod: &Uid, stage: Option<Replacement>) -> bool {
-        self.pods.get_mut(pod).is_some_and(|pod| std::mem::replace(&mut pod.replacement, stage) != stage)
+    /// Records the resizer's view of a pod, and returns whether it has changed.
+    pub(crate) fn set_resize_state(&mut self, pod: &Uid, state: &ResizeState) -> bool {
+        self.pods.get_mut(pod).is_some_and(|pod| std::mem::replace(&mut pod.resize, state.clone()) != *state)
     }
 
     pub(super) fn release_problem(&self, tracked: &Tracked) -> Option<Problem> {
         let of_pods = || self.resizable(&tracked.workload.id).find_map(|(_, requests)| requests.obstacle);
-        let obstacle = tracked.asks_to_release().then(|| self.release_obstacle(tracked).or_else(of_pods))??;
+        let rejected = || self.pods_of(&tracked.workload).find_map(|pod| pod.resize.rejection.as_deref());
+        let obstacle =
+            tracked.asks_to_release().then(|| self.release_obstacle(tracked).or_else(of_pods).or_else(rejected))??;
         Some(Problem::new(RELEASE_REQUESTS, format!("requests are not released: {obstacle}")))
     }
 
@@ -61,7 +73,7 @@ impl Index {
         } else if self.autoscalers.of(&workload.as_owner()).is_some() {
             Some("an autoscaler sets the replicas, and would misread the utilization of a thawed pod")
         } else {
-            None
+            workload.function.as_ref()?.resize_obstacle
         }
     }
 }
@@ -74,14 +86,10 @@ impl Tracked {
 
 impl Replacement {
     /// Describes the pod's state for the status.
-    pub(super) fn describe(self, pod: &PodFacts) -> String {
-        let cause = pod.requests.as_ref().and_then(|requests| requests.pending.as_deref());
-        let cause = cause.unwrap_or("the API server has not accepted the resize");
+    pub(super) fn describe(self) -> &'static str {
         match self {
-            Self::Starved => format!("runs with reduced requests until it is replaced: {cause}"),
-            Self::Draining => {
-                "replaced, since it did not get its requests back; waits for its connections to end".into()
-            }
+            Self::Starved => "runs with reduced requests until it is replaced; its node or quota has no room for more",
+            Self::Draining => "replaced, since it did not get its requests back; waits for its connections to end",
         }
     }
 }

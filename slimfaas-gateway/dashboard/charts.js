@@ -58,6 +58,7 @@ export function sleepChart({ Steps: steps, receivedAt }, time) {
 /** Label and responsible component of each phase of a cold start. */
 const PARTS = {
   decision: ["Decision", "gateway"],
+  dependencies: ["Dependencies", "function"],
   scale: ["Scale request", "cluster"],
   scheduled: ["Scheduling", "cluster"],
   started: ["Process start", "node"],
@@ -67,7 +68,7 @@ const PARTS = {
 
 export function waterfall({ Milliseconds: total, Parts: parts }) {
   let before = 0;
-  const rows = parts.map(({ Name: name, Milliseconds: time }) => {
+  const rows = parts.filter((part) => part.Name !== "dependencies" || part.Milliseconds).map(({ Name: name, Milliseconds: time }) => {
     const [title, owner] = PARTS[name] ?? [name, ""];
     const x = Math.min(before / total * 100, 99), width = Math.max(Math.min(time / total * 100, 100 - x), 1);
     before += time;

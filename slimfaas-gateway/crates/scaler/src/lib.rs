@@ -247,6 +247,8 @@ impl Scaler {
             for (function, decision) in &mut decisions {
                 self.plan.decided(function, decision, self.authority.leads(), Tick::of(now));
                 function.live.has_replica_conflict.store(decision.conflict.is_some(), Ordering::Relaxed);
+                let is_blocked = matches!(decision.reason, Reason::BlockedByDependency(_));
+                function.live.start.set_blocked(is_blocked || decision.holds_requests, now);
                 self.table.hold_requests(&function.id, decision.holds_requests);
                 if let Some((wanted, _)) = decision.demand {
                     function.live.wanted.store(wanted, Ordering::Relaxed);

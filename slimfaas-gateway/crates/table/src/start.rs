@@ -1,6 +1,7 @@
 //! Cold start timing. Each phase is recorded when it is observed, and the breakdown is read once a request is
 //! forwarded.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -23,14 +24,34 @@ pub enum StartPhase {
 
 const PHASES: usize = 5;
 
+/// Number of periods of waiting for dependencies that are kept. One start rarely has more than one.
+const BLOCKED_PERIODS_MAX: usize = 4;
+
 /// The times at which a function's current or latest cold start reached each phase.
 #[derive(Default)]
-pub struct StartTrace(Mutex<[Option<Instant>; PHASES]>);
+pub struct StartTrace {
+    marks: Mutex<[Option<Instant>; PHASES]>,
+    /// Beginnings and ends of the latest periods in which a dependency kept requests waiting.
+    blocked: Mutex<VecDeque<(Instant, Option<Instant>)>>,
+}
 
 impl StartTrace {
+    /// Records whether requests wait for a dependency from `now` on.
+    pub fn set_blocked(&self, is_blocked: bool, now: Instant) {
+        let mut periods = self.blocked.lock();
+        match (periods.back_mut().filter(|(_, end)| end.is_none()), is_blocked) {
+            (Some((_, end)), false) => *end = Some(now),
+            (None, true) => periods.push_back((now, None)),
+            _ => {}
+        }
+        if periods.len() > BLOCKED_PERIODS_MAX {
+            periods.pop_front();
+        }
+    }
+
     /// Records a phase and the earlier ones that it implies. The first time recorded for a phase is kept.
     pub fn reach(&self, phase: StartPhase, at: Instant) {
-        let mut marks = self.0.lock();
+        let mut marks = self.marks.lock();
         let first = match phase {
             StartPhase::Requested => {
                 *marks = [None; PHASES];
@@ -54,27 +75,34 @@ impl StartTrace {
             StartPhase::Started,
             StartPhase::Listening,
         ];
-        let marks = self.0.lock();
+        let marks = self.marks.lock();
         ALL.into_iter().zip(*marks).rfind(|(_, mark)| mark.is_some()).map(|(phase, _)| phase)
     }
 
     /// Resets the trace after the last replica is gone.
     pub fn clear(&self) {
-        *self.0.lock() = [None; PHASES];
+        *self.marks.lock() = [None; PHASES];
     }
 
     /// Breaks down the wait of a request that arrived at `began` and got a replica at `now`. Phases that ended before
     /// `began` count as zero.
     pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
-        let marks = *self.0.lock();
+        let marks = *self.marks.lock();
         let mut reached = began;
-        let mut parts = [Duration::ZERO; ColdStart::PARTS.len()];
-        for (part, mark) in parts.iter_mut().zip(marks.into_iter().chain([Some(now)])) {
-            let at = mark.unwrap_or(reached).clamp(reached, now.max(reached));
-            *part = at.duration_since(reached);
-            reached = at;
-        }
-        ColdStart(parts)
+        let [decision, scale, scheduled, started, listening, forwarded] = std::array::from_fn(|phase| {
+            let at = marks.get(phase).map_or(now, |mark| mark.unwrap_or(reached)).clamp(reached, now.max(reached));
+            at.duration_since(std::mem::replace(&mut reached, at))
+        });
+        // A dependency delays either the scale request or the forwarding.
+        let periods = self.blocked.lock();
+        let blocked = |from: Instant, time: Duration| {
+            let overlap = |&(begin, end): &(Instant, Option<Instant>)| {
+                end.unwrap_or(now).min(from + time).saturating_duration_since(begin.max(from))
+            };
+            periods.iter().map(overlap).sum::<Duration>().min(time)
+        };
+        let (before, after) = (blocked(began, decision), blocked(reached - forwarded, forwarded));
+        ColdStart([decision - before, before + after, scale, scheduled, started, listening, forwarded - after])
     }
 }
 
@@ -139,13 +167,24 @@ impl StartReceipt {
 
 /// The time that a request waited in each phase of a cold start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ColdStart([Duration; PHASES + 1]);
+#[serde(from = "Vec<Duration>")]
+pub struct ColdStart([Duration; PHASES + 2]);
+
+impl From<Vec<Duration>> for ColdStart {
+    /// Also reads the histories of releases without the phase `dependencies`.
+    fn from(mut parts: Vec<Duration>) -> Self {
+        if parts.len() == PHASES + 1 {
+            parts.insert(1, Duration::ZERO);
+        }
+        Self(parts.try_into().unwrap_or_default())
+    }
+}
 
 impl ColdStart {
-    /// Names of the phases. They end when, in turn, replicas are requested, the cluster accepts, a replica is
-    /// scheduled, its process runs, it passes a probe, and the request is forwarded.
-    pub const PARTS: [&'static str; PHASES + 1] =
-        ["decision", "scale", "scheduled", "started", "listening", "forwarded"];
+    /// Names of the phases. They end when, in turn, the scaler has decided, dependencies are ready, the cluster accepts,
+    /// a replica is scheduled, its process runs, it passes a probe, and the request is forwarded.
+    pub const PARTS: [&'static str; PHASES + 2] =
+        ["decision", "dependencies", "scale", "scheduled", "started", "listening", "forwarded"];
 
     /// Yields the name and duration of each phase, in order.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
@@ -159,7 +198,7 @@ impl ColdStart {
 
     /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the function.
     pub fn own(&self) -> Duration {
-        self.0[0] + self.0[PHASES]
+        self.0[0] + self.0[PHASES + 1]
     }
 
     /// Formats the phases as a `Server-Timing` header value (W3C Server Timing), in milliseconds.
@@ -201,18 +240,36 @@ mod tests {
             trace.reach(phase, began + ms(at));
         }
         let receipt = trace.receipt(began, began + ms(531));
-        assert_eq!(receipt.0, [ms(2), ms(3), ms(15), ms(480), ms(30), ms(1)]);
+        assert_eq!(receipt.0, [ms(2), ms(0), ms(3), ms(15), ms(480), ms(30), ms(1)]);
         assert_eq!(receipt.own(), ms(3));
         assert_eq!(
             receipt.server_timing(),
-            "decision;dur=2.000, scale;dur=3.000, scheduled;dur=15.000, started;dur=480.000, listening;dur=30.000, \
-             forwarded;dur=1.000, gateway;dur=3.000"
+            "decision;dur=2.000, dependencies;dur=0.000, scale;dur=3.000, scheduled;dur=15.000, started;dur=480.000, \
+             listening;dur=30.000, forwarded;dur=1.000, gateway;dur=3.000"
         );
         // A call that came when the process had just started.
         let late = trace.receipt(began + ms(510), began + ms(531));
-        assert_eq!(late.0, [ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]);
+        assert_eq!(late.0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]);
         // A call that needed nothing of this start.
-        assert_eq!(trace.receipt(began + ms(900), began + ms(901)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(1)]);
+        assert_eq!(
+            trace.receipt(began + ms(900), began + ms(901)).0,
+            [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(1)]
+        );
+    }
+
+    #[test]
+    fn the_wait_for_a_dependency_is_not_the_gateways() {
+        let (began, trace) = (clock::now(), StartTrace::default());
+        trace.set_blocked(true, began + ms(1));
+        // A running function whose requests are held.
+        assert_eq!(trace.receipt(began, began + ms(50)).own(), ms(1));
+        trace.set_blocked(true, began + ms(70));
+        trace.set_blocked(false, began + ms(800));
+        trace.reach(StartPhase::Requested, began + ms(802));
+        trace.reach(StartPhase::Listening, began + ms(900));
+        let receipt = trace.receipt(began, began + ms(901));
+        assert_eq!(receipt.0, [ms(3), ms(799), ms(0), ms(98), ms(0), ms(0), ms(1)]);
+        assert_eq!(ColdStart::from(vec![ms(1); 6]).0, [ms(1), ms(0), ms(1), ms(1), ms(1), ms(1), ms(1)]);
     }
 
     #[test]
@@ -222,8 +279,8 @@ mod tests {
         trace.reach(StartPhase::Requested, began);
         trace.reach(StartPhase::Listening, began + ms(7));
         // The cluster's answer was never seen (a peer asked): its time is part of the next step.
-        assert_eq!(trace.receipt(began, began + ms(7)).0, [ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]);
+        assert_eq!(trace.receipt(began, began + ms(7)).0, [ms(0), ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]);
         trace.clear();
-        assert_eq!(trace.receipt(began, began + ms(9)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]);
+        assert_eq!(trace.receipt(began, began + ms(9)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]);
     }
 }

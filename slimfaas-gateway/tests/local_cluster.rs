@@ -65,7 +65,8 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
     let (manifest, _) = manifest::load(&[file], &[], &env).unwrap_or_else(|problems| panic!("{problems:#?}"));
     let state = StateDirectory::open(&manifest, false).unwrap();
     let table = Table::new("default");
-    let options = LocalOptions { output: Output::new(std::io::sink(), false), wrapper: Some(SLIMFAAS.into()) };
+    let options =
+        LocalOptions { output: Output::new(std::io::sink(), false), wrapper: Some(SLIMFAAS.into()), reload: None };
     let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();

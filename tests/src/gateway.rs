@@ -144,7 +144,7 @@ impl Gateway {
         std::fs::write(&overlay_file, overlay)?;
         let mut command = gateway_command()?;
         command.args(["local", "up", "-f"]).arg(&base).arg("-f").arg(&overlay_file).current_dir(scratch.path());
-        command.envs(environment.iter().copied());
+        command.env("SlimFaas__Log__Filter", "info,openraft=off").envs(environment.iter().copied());
         let gateway = Self::start(&mut command, loopback(node), scratch)?;
         gateway.wait_until_ready()?;
         Ok(gateway)
@@ -231,6 +231,11 @@ impl Gateway {
 
     pub fn log(&self) -> String {
         self.server.output()
+    }
+
+    /// Returns the gateway's working directory, which has the manifest of a local one.
+    pub fn directory(&self) -> &Path {
+        self.scratch.path()
     }
 
     pub fn pid(&self) -> u32 {

@@ -24,6 +24,7 @@ mod e2e {
     mod asynchronous;
     mod bad_manifests;
     mod cold_starts;
+    mod commands;
     mod disruptions;
     mod events;
     mod failed_starts;

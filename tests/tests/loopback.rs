@@ -10,6 +10,7 @@ mod loopback {
 
     mod asynchronous;
     mod backup;
+    mod commands;
     mod credentials;
     mod dashboard;
     mod dependencies;
@@ -18,6 +19,7 @@ mod loopback {
     mod ephemeral;
     mod events;
     mod failures;
+    mod first_run;
     mod forwarding;
     mod hosts;
     mod https;

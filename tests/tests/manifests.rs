@@ -2,6 +2,7 @@
 //! metrics exist. Needs kubectl, Helm and promtool, which `cargo xtask tools` installs.
 
 mod manifests {
+    mod check;
     mod dockerfile;
 }
 

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
 use slimfaas_cluster::kube::{ConnectError, KubeCluster, KubeOptions};
 use slimfaas_cluster::local::manifest::Manifest;
-use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, StateError};
+use slimfaas_cluster::local::{LocalCluster, LocalOptions, ManifestReload, Output, StateDirectory, StateError};
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_model::caller::Caller;
@@ -78,7 +78,12 @@ pub(crate) struct Peers {
 /// # Errors
 ///
 /// Fails if the state directory cannot be opened or written.
-pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Config, FunctionSource)>, StateError> {
+pub fn local(
+    manifest: Manifest,
+    reload: Option<ManifestReload>,
+    clean: bool,
+    config: &Config,
+) -> Result<Vec<(Config, FunctionSource)>, StateError> {
     let state = StateDirectory::open(&manifest, clean)?;
     let mut config = config.clone();
     if config.admin_token_file.is_none() {
@@ -91,7 +96,7 @@ pub fn local(manifest: Manifest, clean: bool, config: &Config) -> Result<Vec<(Co
     let table = Table::with_hosts(&config.namespace, configs[0].host_rules());
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
-    let options = LocalOptions { output: Output::to_stdout(config.log.no_color), wrapper };
+    let options = LocalOptions { output: Output::to_stdout(config.log.no_color), wrapper, reload };
     let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), &config.namespace, options);
     for node in &mut configs {
         if let CorsOrigins::Listed(listed) = &mut node.cors {
@@ -230,7 +235,12 @@ pub fn create_temporary_store(config: &mut Config) {
     }
 }
 
-fn create_private_directory(dir: &Path) -> io::Result<()> {
+/// Creates a directory that only this user can access, unless it exists.
+///
+/// # Errors
+///
+/// Fails if it cannot be created, is a symbolic link, or belongs to another user.
+pub fn create_private_directory(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     // The name is predictable, so another user may have created it first.
     let found = dir.symlink_metadata()?;

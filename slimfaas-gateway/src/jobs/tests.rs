@@ -64,7 +64,7 @@ impl Fixture {
         let (manifest, _) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
         let state = StateDirectory::open(&manifest, false).unwrap();
         let table = Table::new("default");
-        let options = LocalOptions { output: Output::new(std::io::sink(), false), wrapper: None };
+        let options = LocalOptions { output: Output::new(std::io::sink(), false), wrapper: None, reload: None };
         let processes = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
         let mut running = JoinSet::new();
         running.spawn(Arc::clone(&processes).run(std::future::pending()));

@@ -1,4 +1,4 @@
-//! The README's walkthrough, step by step.
+//! Functions are called from zero, step by step.
 
 use std::time::{Duration, Instant};
 

@@ -4,9 +4,10 @@
 //! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
 //! while the API server is unavailable, the last known state stays in use. `failure` explains failed starts.
 //! `port` chooses the port that receives calls, from a pod and its `services`, and `switches` lets these wake functions.
-//! `resizer` releases the `requests` of frozen pods.
+//! `resizer` releases the `requests` of frozen pods. [`remote`] and [`check`] serve the command line.
 
 mod autoscalers;
+pub mod check;
 mod events;
 mod failure;
 mod index;
@@ -19,6 +20,7 @@ mod pod;
 mod port;
 mod rbac;
 mod readiness;
+pub mod remote;
 mod requests;
 mod resizer;
 mod scale;

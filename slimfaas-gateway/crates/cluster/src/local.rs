@@ -2,7 +2,8 @@
 //!
 //! [`manifest`] reads the file, `supervisor` holds the state of the [`LocalCluster`], and `worker` spawns a task for
 //! each replica (`replica`), job run (`job_runner`) and dependency (`dependency`). Each task owns a child process
-//! (`process`) and may lease a port (`ports`).
+//! (`process`) and may lease a port (`ports`). `reload` applies changes of the manifest and of the files that
+//! functions `watch`.
 
 mod caller;
 pub mod child;
@@ -19,13 +20,17 @@ mod ports;
 mod process;
 mod procfs;
 mod reading;
+mod reload;
 mod replica;
-mod schema;
+pub mod schema;
+pub mod starter;
 mod state;
 mod supervisor;
+mod watch;
 mod worker;
 
 pub use caller::LocalCallers;
 pub use output::Output;
+pub use reload::ManifestReload;
 pub use state::{StateDirectory, StateError};
 pub use supervisor::{LocalCluster, LocalOptions};

@@ -548,7 +548,8 @@ pub(crate) fn within_limit(
     limited.collect()
 }
 
-fn is_ours(key: &str) -> bool {
+/// Returns whether an annotation has the prefix `SlimFaas/`, in any case.
+pub fn is_ours(key: &str) -> bool {
     key.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 

@@ -93,13 +93,23 @@ pub fn from_process() -> Result<Loaded, Invalid> {
     from_variables(BTreeMap::new())
 }
 
+/// The default log of local mode, which shares the terminal with the functions: problems, and why processes start and stop.
+const LOCAL_LOG_FILTER: &str = "warn,openraft=off,slimfaas_cluster=info,slimfaas_scaler=info,\
+    slimfaas_gateway::app=info,slimfaas_gateway::app::budgets=warn,slimfaas_gateway::app::dashboard=warn";
+
 /// Loads the configuration for local mode, overriding the orchestrator in the environment.
 ///
 /// # Errors
 ///
 /// Reports all invalid options at once.
 pub fn from_process_for_local() -> Result<Loaded, Invalid> {
-    from_variables(BTreeMap::from([(options::ORCHESTRATOR.to_owned(), "Local".to_owned())]))
+    let mut given = BTreeMap::from([(options::ORCHESTRATOR.to_owned(), "Local".to_owned())]);
+    let mut variables = process_variables();
+    add_dotnet_options(&mut variables, &mut Vec::new());
+    if given_text(options::LOG_FILTER, &variables).is_none() {
+        given.insert(options::LOG_FILTER.to_owned(), LOCAL_LOG_FILTER.to_owned());
+    }
+    from_variables(given)
 }
 
 /// Loads the configuration; `given` takes precedence over the process's variables.

@@ -18,6 +18,7 @@ use http::Uri;
 use parking_lot::Mutex;
 use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{FunctionSpec, PodMetrics, ScaleSpec};
 use slimfaas_model::trigger::TriggerResult;
 use slimfaas_model::visibility::Trust;
@@ -67,6 +68,15 @@ struct ScrapeTarget<'a> {
     source: Option<&'a str>,
     pod: &'a str,
     url: Uri,
+}
+
+/// Lists the triggers of a function whose queries cannot be parsed.
+pub fn query_problems(function: &Function) -> Vec<Problem> {
+    let triggers = function.spec.scale.iter().flat_map(|scale| &scale.triggers).enumerate();
+    let errors = triggers.filter_map(|(index, trigger)| Some((index, memory::parse(&function.id, trigger).err()?)));
+    errors
+        .map(|(index, error)| Problem::new("SlimFaas/Scale", format!("correct Triggers[{index}].Query: {error}")))
+        .collect()
 }
 
 impl Scraper {

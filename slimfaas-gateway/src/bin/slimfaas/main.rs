@@ -1,21 +1,26 @@
 //! The gateway's command line: arguments, runtimes, exit codes.
 
+mod check;
+mod commands;
+mod connection;
+mod local;
+mod output;
 mod publish;
 mod store;
 mod why;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{Args, Parser, Subcommand};
+use check::CheckArguments;
+use clap::{CommandFactory, Parser, Subcommand};
+use commands::DailyCommand;
+use local::LocalCommand;
 use publish::PublishArguments;
 use slimfaas_cluster::local::child;
-use slimfaas_cluster::local::manifest::{self, Manifest};
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_config::{ClusterSource, Config};
 use slimfaas_gateway::app::{App, source};
@@ -25,7 +30,6 @@ use slimfaas_runtime::signal;
 use store::StoreCommand;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use why::WhyArguments;
 
 const EXIT_FAILURE: u8 = 1;
 /// Exit code for an invalid local manifest, as in SlimFaas (.NET).
@@ -40,8 +44,7 @@ const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that needs them.
 ///
-/// Try it: `slimfaas local up` in a directory with a slimfaas.local.yaml, then
-/// `curl localhost:30021/function/NAME/`.
+/// Try it: `slimfaas local run -- python3 -m http.server {port}`, then `curl localhost:30021/function/app/`.
 #[derive(Parser)]
 #[command(name = "slimfaas", version)]
 struct GatewayCli {
@@ -56,18 +59,25 @@ enum GatewayCommand {
     /// Serve functions that run as local processes.
     #[command(subcommand)]
     Local(LocalCommand),
+    #[command(flatten)]
+    Daily(DailyCommand),
+    /// Find mistakes in an installation on Kubernetes, or in manifests.
+    ///
+    /// It examines annotations, ports, RBAC, storage, node agents and ingresses. The exit code is 1 if there are errors.
+    #[command(after_help = check::EXAMPLES)]
+    Check(CheckArguments),
     /// Publish a CloudEvent to a gateway, and show the result of each delivery.
     ///
     /// The exit code is 0 if every subscriber received the event, and 1 otherwise. Try it:
     /// `slimfaas publish com.example.report.due --source /nightly --data '{"day":"monday"}'`
     Publish(Box<PublishArguments>),
-    /// Explain why a function is awake, asleep or failing, and show its recent history.
-    Why(WhyArguments),
     /// Inspect, back up, restore and recover the store of queued requests and jobs.
     ///
     /// Run it where the gateway runs, as its user. If the gateway is stopped, it works on the files.
     #[command(subcommand, after_help = store::EXAMPLES)]
     Store(StoreCommand),
+    /// Print the completions for a shell, as in `source <(slimfaas completion bash)`.
+    Completion { shell: clap_complete::Shell },
     /// Run the example function.
     ExampleFunction {
         /// The port to listen on, or several separated by commas.
@@ -104,36 +114,9 @@ enum GatewayCommand {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<OsString>,
     },
-}
-
-#[derive(Subcommand)]
-enum LocalCommand {
-    /// Start the gateway and the functions of the manifest; Ctrl-C stops both.
-    Up {
-        #[command(flatten)]
-        files: ManifestFiles,
-        /// Delete the state of earlier runs.
-        #[arg(long)]
-        clean: bool,
-        /// The address to listen on; 0.0.0.0 accepts calls from other machines.
-        #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
-        listen: IpAddr,
-    },
-    /// Check the manifest and report all problems.
-    Validate {
-        #[command(flatten)]
-        files: ManifestFiles,
-    },
-}
-
-#[derive(Args)]
-struct ManifestFiles {
-    /// A manifest file; may be repeated, and later files override earlier ones.
-    #[arg(short, long = "file", default_value = manifest::DEFAULT_FILE)]
-    file: Vec<PathBuf>,
-    /// A file of NAME=value lines that the manifest may refer to as ${NAME}.
-    #[arg(long = "env-file")]
-    env_file: Vec<PathBuf>,
+    /// Kill the remaining descendants of a gateway; used internally by `local up`.
+    #[command(name = child::REAPER_SUBCOMMAND, hide = true)]
+    LocalReaper { run: String },
 }
 
 /// An error with its exit code.
@@ -151,10 +134,19 @@ impl From<anyhow::Error> for CliFailure {
 fn main() -> ExitCode {
     let result = match GatewayCli::parse().command {
         GatewayCommand::Gateway => gateway(),
-        GatewayCommand::Local(LocalCommand::Up { files, clean, listen }) => local_up(&files, clean, listen),
-        GatewayCommand::Local(LocalCommand::Validate { files }) => local_validate(&files),
-        GatewayCommand::Publish(event) => control_runtime().and_then(|runtime| publish::run(&runtime, *event)),
-        GatewayCommand::Why(arguments) => control_runtime().and_then(|runtime| why::run(&runtime, &arguments)),
+        GatewayCommand::Local(command) => local::run(command),
+        GatewayCommand::Daily(command) => block_on(commands::run(command)),
+        GatewayCommand::Check(arguments) => block_on(check::run(arguments)),
+        GatewayCommand::Publish(event) => block_on(publish::run(*event)),
+        GatewayCommand::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut GatewayCli::command(), "slimfaas", &mut script);
+            output::print(&script).map_err(CliFailure::from)
+        }
+        GatewayCommand::LocalReaper { run } => {
+            child::reap(&run);
+            Ok(())
+        }
         GatewayCommand::Store(command) => control_runtime().and_then(|runtime| store::run(&runtime, command)),
         GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms, loading_ms } => {
             let [delay, loading] = [start_delay_ms, loading_ms].map(Duration::from_millis);
@@ -169,6 +161,8 @@ fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        // The reader of a pipe, such as `head`, has seen enough.
+        Err(CliFailure { error, .. }) if error.is::<output::ClosedOutput>() => ExitCode::SUCCESS,
         Err(CliFailure { code, error }) => {
             writeln!(io::stderr(), "slimfaas: {}", format_error(&error)).ok();
             ExitCode::from(code)
@@ -222,12 +216,7 @@ fn gateway() -> Result<(), CliFailure> {
             .block_on(source::kubernetes(&mut config))
             .map_err(|error| CliFailure { code: EXIT_CONFIG, error: error.into() })?,
     };
-    serve(runtime, vec![(config, source)])
-}
-
-fn load_manifest(files: &ManifestFiles) -> Result<(Manifest, Vec<Problem>), CliFailure> {
-    manifest::load(&files.file, &files.env_file, &env::process_variables())
-        .map_err(|problems| CliFailure { code: EXIT_MANIFEST, error: listed("cannot load the manifest", &problems) })
+    serve(runtime, vec![(config, source)], |_| {})
 }
 
 fn listed(what: &str, problems: &[Problem]) -> anyhow::Error {
@@ -235,43 +224,23 @@ fn listed(what: &str, problems: &[Problem]) -> anyhow::Error {
     anyhow::anyhow!("{what}{lines}")
 }
 
-fn local_up(files: &ManifestFiles, clean: bool, listen: IpAddr) -> Result<(), CliFailure> {
-    let (manifest, manifest_warnings) = load_manifest(files)?;
-    let Loaded { mut config, warnings } = env::from_process_for_local().map_err(invalid)?;
-    config.listen.address = listen;
-    if let Some(level) = manifest.log_level {
-        config.log.filter = level.to_owned();
-    }
-    start_log(&config, &warnings)?;
-    warn(&manifest_warnings);
-    let nodes = source::local(manifest, clean, &config).map_err(anyhow::Error::from)?;
-    serve(control_runtime()?, nodes)
-}
-
-fn local_validate(files: &ManifestFiles) -> Result<(), CliFailure> {
-    let (manifest, warnings) = load_manifest(files)?;
-    let mut out = io::stdout();
-    for warning in &warnings {
-        writeln!(out, "warning: {warning}").context("cannot write")?;
-    }
-    let (functions, processes) = (manifest.functions.len(), manifest.processes.len());
-    writeln!(out, "{}: ok, {functions} functions, {processes} processes", manifest.name).context("cannot write")?;
-    Ok(())
-}
-
-/// Runs gateways; the local mode may have more than one.
-fn serve(runtime: tokio::runtime::Runtime, nodes: Vec<(Config, source::FunctionSource)>) -> Result<(), CliFailure> {
+/// Runs gateways; the local mode may have more than one. `started` gets the first, once all listen.
+fn serve(
+    runtime: tokio::runtime::Runtime,
+    nodes: Vec<(Config, source::FunctionSource)>,
+    started: impl FnOnce(&App),
+) -> Result<(), CliFailure> {
     let served = runtime.block_on(async {
         // The other gateways depend on the first, so they stop in reverse order: each waits for its successor.
         let mut running = JoinSet::new();
         let mut follower: Option<oneshot::Receiver<()>> = None;
-        for (config, source) in nodes.into_iter().rev() {
+        let mut started = Some(started);
+        for (node, (config, source)) in nodes.into_iter().enumerate().rev() {
             tracing::info!(config = %serde_json::to_string(&config).context("failed to serialize the configuration")?, "configured");
             let mut termination = signal::Termination::listen().context("cannot listen for signals")?;
-            let is_local = config.cluster == ClusterSource::Local;
             let app = App::build(config, source).await.context("cannot start")?;
-            if let Some(link) = app.dashboard_link().filter(|_| is_local) {
-                writeln!(io::stdout(), "Dashboard: {link}").ok();
+            if let Some(started) = started.take_if(|_| node == 0) {
+                started(&app);
             }
             let addresses: Vec<String> = app.addresses().iter().map(|address| format!("http://{address}")).collect();
             tracing::info!(addresses = addresses.join(" "), version = env!("CARGO_PKG_VERSION"), "serving");
@@ -301,6 +270,10 @@ fn serve(runtime: tokio::runtime::Runtime, nodes: Vec<(Config, source::FunctionS
     served
 }
 
+fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> Result<(), CliFailure> {
+    Ok(control_runtime()?.block_on(command)?)
+}
+
 fn control_runtime() -> Result<tokio::runtime::Runtime, CliFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.context("cannot start a runtime")?)
@@ -322,5 +295,15 @@ fn run_example_job(words: &[String], pause: Duration, exit_code: u8) -> Result<(
     match exit_code {
         0 => Ok(()),
         code => Err(CliFailure { code, error: anyhow::anyhow!("the example job failed as requested") }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_arguments_are_consistent() {
+        GatewayCli::command().debug_assert();
     }
 }

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use http::{StatusCode, Uri};
+use http::StatusCode;
 use serde_json::Value;
 use slimfaas_proxy::events::publisher::{self, CloudEvent};
 use slimfaas_runtime::clock;
-use tokio::runtime::Runtime;
 
-use super::CliFailure;
+use crate::connection::GatewayOptions;
 
 /// The default content type.
 const JSON: &str = "application/json";
@@ -22,9 +21,6 @@ pub(super) struct PublishArguments {
     /// The event's type, to which functions subscribe (annotation SlimFaas/SubscribeEvents).
     #[arg(value_name = "TYPE")]
     event_type: String,
-    /// The gateway, as http://host:port.
-    #[arg(long, env = "SLIMFAAS_URL", default_value = "http://localhost:30021")]
-    to: Uri,
     /// The event's source: a URI, or any path.
     #[arg(long, default_value = "/slimfaas/cli")]
     source: String,
@@ -49,13 +45,14 @@ pub(super) struct PublishArguments {
     /// Timeout in seconds, including cold starts and retries.
     #[arg(long, default_value_t = 600)]
     timeout: u64,
+    #[command(flatten)]
+    gateway: GatewayOptions,
 }
 
-pub(super) fn run(runtime: &Runtime, event: PublishArguments) -> Result<(), CliFailure> {
-    let (to, timeout) = (event.to.clone(), Duration::from_secs(event.timeout));
-    let event = cloud_event(event)?;
-    let (status, body) = runtime.block_on(publisher::publish(&to, event, timeout)).map_err(anyhow::Error::from)?;
-    Ok(show(status, &body)?)
+pub(super) async fn run(event: PublishArguments) -> anyhow::Result<()> {
+    let (gateway, timeout) = (event.gateway.connect().await?, Duration::from_secs(event.timeout));
+    let (status, body) = publisher::publish(&gateway.url, cloud_event(event)?, timeout).await?;
+    show(status, &body)
 }
 
 fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {

@@ -1,22 +1,12 @@
 //! `slimfaas why`: prints a function's state, the reason for it, and its recent history.
 
-use std::fs;
-use std::io::{self, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use clap::Args;
-use http::{HeaderValue, Request, StatusCode, Uri, header};
+use anyhow::Context;
 use serde::Deserialize;
 use slimfaas_runtime::clock;
-use slimfaas_runtime::net::client;
 use slimfaas_scaler::explain::span;
-use tokio::runtime::Runtime;
-
-use super::CliFailure;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 const ENTRIES_SHOWN: usize = 12;
 
@@ -24,22 +14,6 @@ const WIDTH: usize = 80;
 
 /// Width of the cold start chart, in columns.
 const BAR: f64 = 40.0;
-
-/// Directory in which `slimfaas local up` keeps its state and the admin token.
-const LOCAL_STATE: &str = ".slimfaas";
-const LOCAL_TOKEN: &str = "dashboard-token";
-
-#[derive(Args)]
-pub(super) struct WhyArguments {
-    /// The function: NAME, or NAME.NAMESPACE.
-    name: String,
-    /// The gateway, as http://host:port.
-    #[arg(long, env = "SLIMFAAS_URL", default_value = "http://localhost:30021")]
-    url: Uri,
-    /// A file with the admin token; defaults to the token of `slimfaas local up` in this directory.
-    #[arg(long, env = "SLIMFAAS_TOKEN_FILE", value_name = "FILE")]
-    token_file: Option<PathBuf>,
-}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -102,48 +76,10 @@ struct Entry {
     details: Option<String>,
 }
 
-pub(super) fn run(runtime: &Runtime, arguments: &WhyArguments) -> Result<(), CliFailure> {
-    let history = fetch_history(runtime, arguments)?;
-    let out = io::stdout();
-    let text = Page { colors: out.is_terminal(), now: clock::unix_millis() }.render(&arguments.name, &history);
-    out.lock().write_all(text.as_bytes()).context("cannot write to standard output")?;
-    Ok(())
-}
-
-fn fetch_history(runtime: &Runtime, arguments: &WhyArguments) -> anyhow::Result<HistoryResponse> {
-    let WhyArguments { name, url, token_file } = arguments;
-    let (address, host) = client::target(url)?;
-    let mut request = Request::get(format!("/status-function/{name}/history")).header(header::HOST, host);
-    if let Some(token) = token(token_file.as_deref(), url)? {
-        let value = HeaderValue::try_from(format!("Bearer {token}")).context("the token has invalid characters")?;
-        request = request.header(header::AUTHORIZATION, value);
-    }
-    let request =
-        request.body(Default::default()).with_context(|| format!("{name:?} is not the name of a function"))?;
-    let (status, body) = runtime.block_on(client::send(&address, request, TIMEOUT)).with_context(|| {
-        format!("no gateway at {url}; start one with `slimfaas local up`, or select another with --url")
-    })?;
-    match status {
-        StatusCode::OK => serde_json::from_slice(&body).context("the response is not from a gateway"),
-        StatusCode::NOT_FOUND => bail!(
-            "function {name:?} does not exist at {url}, or is hidden from this client; check the name \
-             (GET /status-functions lists all) and the admin token (--token-file)"
-        ),
-        status => bail!("the gateway at {url} answered {status}"),
-    }
-}
-
-/// Reads the admin token. The token of `slimfaas local up` is used only for loopback URLs.
-pub(super) fn token(file: Option<&Path>, url: &Uri) -> anyhow::Result<Option<String>> {
-    let read = |path: &Path| fs::read_to_string(path).map(|text| text.lines().next().unwrap_or_default().to_owned());
-    if let Some(file) = file {
-        return read(file).map(Some).with_context(|| format!("cannot read the token in {}", file.display()));
-    }
-    if !matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]")) {
-        return Ok(None);
-    }
-    let states = fs::read_dir(LOCAL_STATE).into_iter().flatten().flatten();
-    Ok(states.filter_map(|state| read(&state.path().join(LOCAL_TOKEN)).ok()).next())
+/// Renders the response of `/status-function/{name}/history` for a terminal.
+pub(super) fn render(name: &str, history: &serde_json::Value) -> anyhow::Result<String> {
+    let history = HistoryResponse::deserialize(history).context("the response is not from a gateway")?;
+    Ok(Page { colors: io::stdout().is_terminal(), now: clock::unix_millis() }.render(name, &history))
 }
 
 struct Page {
@@ -213,7 +149,7 @@ impl Page {
             let end = (reached / total * BAR).ceil().min(BAR);
             let bar = " ".repeat(begin as usize) + &"▇".repeat((end - begin).max(1.0) as usize);
             let bar = format!("{bar:<width$}", width = BAR as usize);
-            text.push_str(&format!("  {:<10} {} {:>9}\n", part.name, self.paint(&bar, 36), time(part.milliseconds)));
+            text.push_str(&format!("  {:<12} {} {:>9}\n", part.name, self.paint(&bar, 36), time(part.milliseconds)));
         }
         text
     }
@@ -236,7 +172,7 @@ fn time(milliseconds: f64) -> String {
 }
 
 /// Appends `text`, wrapped at [`WIDTH`] columns.
-fn wrap(text: &str, indent: &str, out: &mut String) {
+pub(super) fn wrap(text: &str, indent: &str, out: &mut String) {
     let mut width = WIDTH;
     for (index, word) in text.split_whitespace().enumerate() {
         let length = word.chars().count() + 1;
@@ -293,12 +229,5 @@ mod tests {
             ],
         };
         insta::assert_snapshot!(Page { colors: false, now: 661_000 }.render("reports", &history));
-    }
-
-    #[test]
-    fn local_token_stays_on_this_machine() {
-        let token = |url: &'static str| token(None, &Uri::from_static(url)).unwrap();
-        assert_eq!(token("http://gateway.example"), None);
-        assert!(super::token(Some(Path::new("/does/not/exist")), &Uri::from_static("http://localhost")).is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! Jobs as suspended CronJobs, and their runs as Jobs of `batch/v1`. They have watches of their own, so that functions
 //! work even if the gateway lacks the permissions for jobs.
 
-mod object;
+pub(super) mod object;
 mod seen;
 
 use std::collections::{BTreeMap, BTreeSet};

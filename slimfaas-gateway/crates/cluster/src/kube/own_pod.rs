@@ -56,7 +56,7 @@ pub(super) async fn read(client: Client, namespace: &str, name: &str, dir: &Path
 
 impl OwnPod {
     /// Interprets the spec of a pod whose gateway stores in the absolute path `dir`.
-    fn of(spec: &PodSpec, dir: &Path) -> Option<Self> {
+    pub(super) fn of(spec: &PodSpec, dir: &Path) -> Option<Self> {
         // A process cannot tell which of the containers it runs in.
         let rank = |container: &&Container| (mount_of(container, dir).is_none(), !container.name.contains("slimfaas"));
         let container = spec.containers.iter().min_by_key(rank)?;

@@ -31,14 +31,15 @@ enum DependencyEnd {
     Exited { ran: Duration, success: bool, status: String },
 }
 
-/// Runs the process, with restarts according to its policy, until `stopping` becomes true.
+/// Runs the process, with restarts according to its policy, until `stopping` becomes true or is closed.
 pub(super) async fn run(
     cluster: Arc<LocalCluster>,
     name: String,
-    output: OutputSource,
+    entry: &ProcessEntry,
     stopping: watch::Receiver<bool>,
 ) {
-    let Some(entry) = cluster.manifest.processes.get(&name) else { return };
+    let output = cluster.source(&name, &name);
+    cluster.process_failures.lock().remove(&name);
     let mut backoff = restart_backoff();
     loop {
         let ended = run_once(&cluster, &name, entry, &output, &stopping).await;

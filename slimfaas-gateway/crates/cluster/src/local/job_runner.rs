@@ -41,7 +41,7 @@ impl JobRunner for LocalCluster {
     }
 
     fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
-        if !self.local_jobs.jobs.contains_key(job) {
+        if *job.namespace != *self.namespace() || !self.manifest().jobs.contains_key(&*job.name) {
             return Err("the local mode only runs the jobs of its manifest: add this one under jobs".to_owned());
         }
         match spec.environments.iter().find(|variable| variable.is_reference()) {
@@ -130,8 +130,10 @@ impl LocalCluster {
 /// Repeats the run until it succeeds, has used its attempts, or is stopped.
 pub(super) async fn run(cluster: Arc<LocalCluster>, run: LocalRun) {
     let (jobs, id) = (&cluster.local_jobs, run.name.id);
-    let Some(entry) = jobs.jobs.get(&run.name.job).cloned() else { return };
-    let state = run_attempts(&cluster, &run, &entry).await;
+    let state = match cluster.manifest().jobs.get(&*run.name.job.name) {
+        Some(entry) => run_attempts(&cluster, &run, entry).await,
+        None => RunState::Failed("the job was removed from the manifest".to_owned()),
+    };
     run.output.close();
     if run.is_stopped() {
         return jobs.forget(id);
@@ -179,7 +181,7 @@ async fn run_attempt(cluster: &Arc<LocalCluster>, run: &LocalRun, launch: &Launc
             &launch,
             Placeholders { port: None, replica: 0 },
             Caller::Job { job: job.clone() },
-            &cluster.job_source(job),
+            &cluster.source(&job.name, &job.name),
             Some(Arc::clone(&run.output)),
         )
         .map_err(|error| format!("cannot start {}: {error}", launch.command[0]))?;

@@ -20,7 +20,6 @@ const ENDED_MAX: usize = 100;
 
 /// The jobs of the manifest and all runs of this process.
 pub(super) struct LocalJobs {
-    pub(super) jobs: BTreeMap<FunctionId, JobEntry>,
     pub(super) definitions: watch::Sender<Arc<ClusterJobs>>,
     pub(super) runs: watch::Sender<Option<Arc<SeenRuns>>>,
     pub(super) details: Mutex<BTreeMap<RunId, RunHandle>>,
@@ -43,22 +42,27 @@ pub(super) struct LocalRun {
 }
 
 impl LocalJobs {
-    pub(super) fn new(namespace: &str, jobs: &BTreeMap<String, JobEntry>) -> Self {
-        let id = |name: &String| FunctionId::new(namespace, name);
-        let defined = |(name, job): (&String, &JobEntry)| {
-            (id(name), ClusterJob { spec: Arc::clone(&job.spec), problems: job.problems.to_vec() })
-        };
-        let definitions = ClusterJobs { listed: true, jobs: jobs.iter().map(defined).collect() };
+    pub(super) fn new() -> Self {
         let (starts, starting) = mpsc::unbounded_channel();
         Self {
-            jobs: jobs.iter().map(|(name, job)| (id(name), job.clone())).collect(),
-            definitions: watch::Sender::new(Arc::new(definitions)),
+            definitions: watch::Sender::default(),
             runs: watch::Sender::new(Some(Arc::default())),
             details: Mutex::default(),
             ended: Mutex::default(),
             starts,
             starting: Mutex::new(Some(starting)),
         }
+    }
+
+    /// Replaces the definitions. Runs that have started keep their commands.
+    pub(super) fn define(&self, namespace: &str, jobs: &BTreeMap<String, JobEntry>) {
+        let defined = |(name, job): (&String, &JobEntry)| {
+            (
+                FunctionId::new(namespace, name),
+                ClusterJob { spec: Arc::clone(&job.spec), problems: job.problems.to_vec() },
+            )
+        };
+        self.definitions.send_replace(Arc::new(ClusterJobs { listed: true, jobs: jobs.iter().map(defined).collect() }));
     }
 
     pub(super) fn stop_all(&self) {

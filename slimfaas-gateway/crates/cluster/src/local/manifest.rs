@@ -18,6 +18,7 @@ use super::env_file;
 use super::expand::expand_all;
 use super::reading::Cursor;
 use super::schema::{ROOT, conform, merge};
+use super::watch::WatchPattern;
 
 /// File name of the manifest if the command line names none.
 pub const DEFAULT_FILE: &str = "slimfaas.local.yaml";
@@ -78,6 +79,17 @@ pub struct FunctionEntry {
     pub(super) problems: Arc<[Problem]>,
     pub(super) health: Health,
     pub(super) shutdown: Option<Shutdown>,
+    /// Files whose changes restart the function.
+    pub(super) watch: Vec<WatchPattern>,
+}
+
+impl FunctionEntry {
+    /// Returns whether a process that was started for `other` also serves for this entry.
+    pub(super) fn runs_like(&self, other: &Self) -> bool {
+        let of_spec = |spec: &FunctionSpec| (spec.trust, spec.protocol, spec.freeze_for.is_some());
+        (&self.runs, &self.health, &self.shutdown) == (&other.runs, &other.health, &other.shutdown)
+            && of_spec(&self.spec) == of_spec(&other.spec)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -156,19 +168,37 @@ pub fn load(
     env: &BTreeMap<String, String>,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
     let report = ManifestReport::new(files.iter().map(|file| file.display().to_string()).collect());
+    let documents = files.iter().enumerate().filter_map(|(index, file)| Some((index, read_text(file, &report)?)));
+    let documents: Vec<_> = documents.collect();
+    let env_layers: Vec<BTreeMap<String, String>> = env_files.iter().map(|file| read_env_file(file, &report)).collect();
+    let layers = std::iter::once(env).chain(env_layers.iter().rev()).collect();
+    combine(&documents, layers, files.first().and_then(|file| file.parent()).unwrap_or(Path::new("")), report)
+}
+
+/// Reads a manifest that was built from the command line. Its paths are relative to the working directory.
+///
+/// # Errors
+/// Like [`load`].
+pub fn parse(text: &str, env: &BTreeMap<String, String>) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
+    combine(&[(0, text.to_owned())], vec![env], Path::new(""), ManifestReport::new(vec!["arguments".to_owned()]))
+}
+
+/// Merges `documents`, each with the index of its file. The first of the `variables` that defines a name wins.
+fn combine(
+    documents: &[(usize, String)],
+    variables: Vec<&BTreeMap<String, String>>,
+    base: &Path,
+    report: ManifestReport,
+) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
     let mut root = YamlNode::empty_map(SourcePosition { file: 0, line: 1 });
-    for (index, file) in files.iter().enumerate() {
-        if let Some(node) = read_document(file, index, &report) {
-            merge(&mut root, conform(node, &ROOT, "", &report));
+    for &(file, ref source) in documents {
+        match document::parse(source, file) {
+            Ok(node) => merge(&mut root, conform(node, &ROOT, "", &report)),
+            Err(error) => report.problem(SourcePosition { file, line: error.line }, "", error.message),
         }
     }
-    let env_layers: Vec<BTreeMap<String, String>> = env_files.iter().map(|file| read_env_file(file, &report)).collect();
     let own = own_variables();
-    let mut layers = vec![env];
-    layers.extend(env_layers.iter().rev());
-    layers.push(&own);
-    expand_all(&mut root, &layers, "", &report);
-    let base = files.first().and_then(|file| file.parent()).unwrap_or(Path::new(""));
+    expand_all(&mut root, &[variables, vec![&own]].concat(), "", &report);
     let manifest = read_manifest(&Cursor::root(&root, &report), base);
     report.finish(manifest)
 }
@@ -176,17 +206,6 @@ pub fn load(
 fn own_variables() -> BTreeMap<String, String> {
     let binary = std::env::current_exe().ok();
     binary.iter().map(|path| (EXE_VARIABLE.to_owned(), path.display().to_string())).collect()
-}
-
-fn read_document(file: &Path, index: usize, report: &ManifestReport) -> Option<YamlNode> {
-    let source = read_text(file, report)?;
-    match document::parse(&source, index) {
-        Ok(node) => Some(node),
-        Err(error) => {
-            report.problem(SourcePosition { file: index, line: error.line }, "", error.message);
-            None
-        }
-    }
 }
 
 fn read_env_file(file: &Path, report: &ManifestReport) -> BTreeMap<String, String> {
@@ -207,7 +226,10 @@ fn read_text(file: &Path, report: &ManifestReport) -> Option<String> {
         }
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return refuse("there is no such file; name another one with --file or --env-file".to_owned());
+            return refuse(
+                "there is no such file; create a manifest with `slimfaas local init`, or check --file and --env-file"
+                    .to_owned(),
+            );
         }
         Err(error) => return refuse(format!("cannot be read: {error}")),
     }
@@ -240,7 +262,7 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
         name,
     };
     check_ports(&manifest, root);
-    check_process_dependencies(&manifest, &root.child("functions"));
+    check_dependencies(&manifest, &root.child("functions"));
     manifest
 }
 
@@ -310,15 +332,21 @@ fn check_ports(manifest: &Manifest, root: &Cursor<'_>) {
     }
 }
 
-fn check_process_dependencies(manifest: &Manifest, functions: &Cursor<'_>) {
+fn check_dependencies(manifest: &Manifest, functions: &Cursor<'_>) {
     let names: Vec<&str> = manifest.processes.keys().map(String::as_str).collect();
     for (name, entry) in &manifest.functions {
         for dependency in &entry.spec.depends_on {
-            let Dependency::Process(process) = dependency else { continue };
-            if !manifest.processes.contains_key(process) {
-                let hint = suggest::did_you_mean(process, names.iter().copied());
-                let cursor = functions.child(name).child("annotations").child("SlimFaas/DependsOn");
-                cursor.problem(format!("there is no process {process:?} under processes{hint}"));
+            let cursor = functions.child(name).child("annotations").child("SlimFaas/DependsOn");
+            match dependency {
+                Dependency::Process(process) if !manifest.processes.contains_key(process) => {
+                    let hint = suggest::did_you_mean(process, names.iter().copied());
+                    cursor.problem(format!("there is no process {process:?} under processes{hint}"));
+                }
+                Dependency::Workload(other) if !manifest.functions.contains_key(other) => {
+                    let hint = suggest::did_you_mean(other, manifest.functions.keys().map(String::as_str));
+                    cursor.warning(format!("there is no function {other:?}, so this one cannot start{hint}"));
+                }
+                Dependency::Process(_) | Dependency::Workload(_) => {}
             }
         }
     }
@@ -350,12 +378,20 @@ fn read_function(cursor: &Cursor<'_>, base: &Path) -> FunctionEntry {
         written.child(&problem.key).warning(problem.message.clone());
     }
     FunctionEntry {
+        watch: read_watch(&cursor.child("watch"), &runs),
         runs,
         spec: Arc::new(spec),
         problems: problems.into(),
         health: read_health(&cursor.child("health")),
         shutdown: read_shutdown(&cursor.child("shutdown")),
     }
+}
+
+fn read_watch(cursor: &Cursor<'_>, runs: &FunctionRuntime) -> Vec<WatchPattern> {
+    let FunctionRuntime::Processes(launch) = runs else { return Vec::new() };
+    let parse =
+        |text: &String| WatchPattern::parse(&launch.directory, text).map_err(|error| cursor.problem(error)).ok();
+    cursor.texts().iter().filter_map(parse).collect()
 }
 
 fn read_launch(cursor: &Cursor<'_>, base: &Path) -> Launch {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddress, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +33,7 @@ struct PoolState {
 pub(super) struct PortLease {
     ports: Arc<Ports>,
     port: u16,
+    _claim: UnixDatagram,
 }
 
 impl Ports {
@@ -45,10 +48,11 @@ impl Ports {
         let (first, last) = (*self.pool.start(), *self.pool.end());
         let candidates = (state.next..=last).chain(first..state.next);
         let free = |port: &u16| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, *port))).is_ok();
-        let port = candidates.filter(|port| !state.taken.contains(port)).find(free)?;
+        let mut candidates = candidates.filter(|port| !state.taken.contains(port));
+        let (port, claim) = candidates.find_map(|port| Some((port, claim(port)?)).filter(|_| free(&port)))?;
         state.taken.insert(port);
         state.next = if port == last { first } else { port + 1 };
-        Some(PortLease { ports: Arc::clone(self), port })
+        Some(PortLease { ports: Arc::clone(self), port, _claim: claim })
     }
 
     /// Waits for a port; calls `exhausted` if none is free at first.
@@ -66,6 +70,12 @@ impl Ports {
             timeout(RECHECK, freed).await.ok();
         }
     }
+}
+
+/// Claims a port among all gateways of this machine, whose processes may not listen on theirs yet. The kernel releases
+/// the name of an abstract socket however its owner ends.
+fn claim(port: u16) -> Option<UnixDatagram> {
+    UnixDatagram::bind_addr(&UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?).ok()
 }
 
 impl PortLease {
@@ -110,6 +120,13 @@ mod tests {
         drop(a);
         assert_eq!(ports.lease().unwrap().port(), first);
         assert_eq!(ports.lease().unwrap().port(), first + 1);
+    }
+
+    #[test]
+    fn two_gateways_never_lease_the_same_port() {
+        let pool = free_range(3, 1);
+        let _lease = Ports::new(pool.clone()).lease().unwrap();
+        assert!(Ports::new(pool).lease().is_none());
     }
 
     #[tokio::test]

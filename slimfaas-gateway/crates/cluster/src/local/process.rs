@@ -12,6 +12,7 @@ use http_body_util::Full;
 use rustix::process::{Pid, Signal, kill_process_group};
 use slimfaas_model::backoff::Backoff;
 use slimfaas_model::caller::Caller;
+use slimfaas_runtime::clock;
 use slimfaas_runtime::net::client;
 use slimfaas_table::view::Address;
 use tokio::process::{Child, Command};
@@ -19,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::caller::{LocalCallers, Registration};
-use super::child::SUBCOMMAND;
+use super::child::{REAPER_SUBCOMMAND, RUN_VARIABLE, SUBCOMMAND};
 use super::expand::Placeholders;
 use super::manifest::Launch;
 use super::output::{OutputSource, OutputTail};
@@ -41,8 +42,10 @@ pub(super) const fn restart_backoff() -> Backoff {
 /// Starts child processes with the settings that all processes of one `up` share.
 pub(super) struct Launcher {
     /// The `slimfaas` binary, whose `local-child` ends processes with the gateway. `None`: processes start directly.
-    pub(super) wrapper: Option<PathBuf>,
-    pub(super) state: Arc<StateDirectory>,
+    wrapper: Option<PathBuf>,
+    state: Arc<StateDirectory>,
+    /// The value of [`RUN_VARIABLE`].
+    run: String,
     pub(super) callers: Arc<LocalCallers>,
 }
 
@@ -64,6 +67,22 @@ pub(super) struct ChildProcess {
 }
 
 impl Launcher {
+    pub(super) fn new(wrapper: Option<PathBuf>, state: StateDirectory) -> Self {
+        let run = format!("{}-{}", std::process::id(), clock::utc().timestamp_nanos_opt().unwrap_or_default());
+        Self { wrapper, state: Arc::new(state), run, callers: Arc::default() }
+    }
+
+    /// Starts the process that kills all remaining descendants once its standard input is closed.
+    pub(super) fn start_reaper(&self) -> Option<Child> {
+        let mut command = Command::new(self.wrapper.as_ref()?);
+        command.args([REAPER_SUBCOMMAND, &self.run]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        // Outside of the terminal's foreground group, which signals reach.
+        let started = command.process_group(0).spawn();
+        started
+            .inspect_err(|error| tracing::warn!(%error, "failed to start the reaper; daemons may outlive the gateway"))
+            .ok()
+    }
+
     /// Starts a process. Call it on a thread that lives as long as the gateway, not in a blocking pool: Linux treats
     /// the end of the thread that started a process as the end of its parent.
     pub(super) fn start(
@@ -125,6 +144,7 @@ impl Launcher {
             environment.entry("ASPNETCORE_URLS".into()).or_insert_with(|| format!("http://127.0.0.1:{port}"));
         }
         environment.insert("SLIMFAAS_REPLICA_INDEX".into(), fill.replica.to_string());
+        environment.insert(RUN_VARIABLE.into(), self.run.clone());
         environment.insert(STATE_VARIABLE.into(), self.state.path().display().to_string());
         environment
     }

@@ -1,10 +1,10 @@
 //! Runs one replica: leases a port, starts the process, probes it, restarts it, and drains it at the end.
 
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::process::Pid;
@@ -32,7 +32,13 @@ const DRAIN_PERIOD: Duration = Duration::from_millis(10);
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Interval at which the reason why a starting replica is not ready is updated.
-const DIAGNOSIS_PERIOD: Duration = Duration::from_secs(3);
+const DIAGNOSIS_PERIOD: Duration = Duration::from_millis(500);
+
+/// Time after which a process that does not listen is reported.
+const LISTEN_GRACE: Duration = Duration::from_secs(3);
+
+/// Interval at which a starting replica is checked for listening on IPv6 only.
+const IPV6_PERIOD: Duration = Duration::from_millis(50);
 
 enum ReplicaEnd {
     Stopped,
@@ -42,11 +48,10 @@ enum ReplicaEnd {
 
 /// Runs the replica until it is stopped, and restarts its process whenever it exits.
 pub(super) async fn run(cluster: Arc<LocalCluster>, replica: Replica) {
-    if let Some(entry) = cluster.entry(&replica.function) {
-        match &entry.runs {
-            FunctionRuntime::Processes(launch) => keep_running(&cluster, &replica, entry, launch).await,
-            FunctionRuntime::External(address) => watch_external(&cluster, &replica, entry, address).await,
-        }
+    let entry = &*replica.entry;
+    match &entry.runs {
+        FunctionRuntime::Processes(launch) => keep_running(&cluster, &replica, entry, launch).await,
+        FunctionRuntime::External(address) => watch_external(&cluster, &replica, entry, address).await,
     }
     cluster.remove_pod(&replica);
 }
@@ -79,10 +84,11 @@ async fn run_once(
         lease = cluster.ports.wait(exhausted) => lease,
     };
     let fill = Placeholders { port: Some(lease.port()), replica: replica.index };
-    let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, lease.port())));
+    let [address, ipv6] = loopback(lease.port());
     let begin = clock::now();
     let caller = Caller::Pod { workload: replica.function.clone(), trust: entry.spec.trust };
-    let (output, kept) = (cluster.replica_source(replica), cluster.replica_output(replica));
+    let (output, kept) =
+        (cluster.source(&replica.function.name, &replica.pod), Some(LocalCluster::replica_output(replica)));
     let mut process = match cluster.launcher.start(launch, fill, caller, &output, kept) {
         Ok(process) => process,
         Err(error) => {
@@ -94,11 +100,12 @@ async fn run_once(
     cluster.set_pod(replica, PodState::Starting, Some(address.clone()));
     let pid = process.pid();
     tracing::info!(pod = %replica.pod, pid = pid.as_raw_nonzero(), port = lease.port(), "process started");
+    let listens_at = OnceLock::new();
     tokio::select! {
         // A requested end is no crash.
         biased;
         () = replica.stopped() => {
-            end(replica, process, entry, &address, fill).await;
+            end(replica, process, entry, listens_at.get().unwrap_or(&address), fill).await;
             ReplicaEnd::Stopped
         }
         status = process.ended() => {
@@ -110,7 +117,7 @@ async fn run_once(
             tracing::warn!(pod = %replica.pod, status, "process exited unexpectedly");
             ReplicaEnd::Exited(begin.elapsed(), reason)
         }
-        never = watch_readiness(cluster, replica, entry, &address, fill, pid) => {
+        never = watch_readiness(cluster, replica, [&address, &ipv6], &listens_at, fill, pid) => {
             let Err(error) = never;
             tracing::warn!(pod = %replica.pod, %error, "process did not become ready; stopping it");
             let reason = format!("its process did not become ready: {error}");
@@ -137,22 +144,49 @@ fn probe_of(entry: &FunctionEntry, fill: Placeholders) -> Probe {
     entry.health.path.as_ref().map_or(Probe::Tcp, http)
 }
 
-/// Updates the pod's state from the start of its process on; returns only if it never becomes ready.
+/// Returns the IPv4 and IPv6 addresses of `localhost`. A server that binds that name may listen on only one of them.
+fn loopback(port: u16) -> [Address; 2] {
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].map(|ip| Address::Socket(SocketAddr::new(ip, port)))
+}
+
+/// Updates the pod's state from the start of its process on; returns only if it never becomes ready. Sets `listens_at`
+/// to the address that has passed the probe.
 async fn watch_readiness(
     cluster: &LocalCluster,
     replica: &Replica,
-    entry: &FunctionEntry,
-    address: &Address,
+    [ipv4, ipv6]: [&Address; 2],
+    listens_at: &OnceLock<Address>,
     fill: Placeholders,
     process: Pid,
 ) -> Result<Infallible, NeverReady> {
-    let probe = probe_of(entry, fill);
+    let (entry, probe) = (&*replica.entry, probe_of(&replica.entry, fill));
     let Health { timeout, startup_timeout, .. } = entry.health;
-    tokio::select! {
+    let ready = async |address: &Address| {
+        tokio::select! {
+            biased;
+            ready = probe::wait_ready(address, &probe, StartPolicy { startup_timeout, answer_timeout: timeout }) => ready,
+            never = diagnose(cluster, replica, address, &probe, timeout) => match never {},
+        }
+        .map(|()| listens_at.get_or_init(|| address.clone()))
+    };
+    let only_ipv6 = async {
+        let accepts = async |address| probe::check(address, &Probe::Tcp, timeout).await.is_ok();
+        loop {
+            sleep(IPV6_PERIOD).await;
+            if accepts(ipv6).await && !accepts(ipv4).await {
+                return;
+            }
+        }
+    };
+    let ready_on_ipv4 = tokio::select! {
         biased;
-        ready = probe::wait_ready(address, &probe, StartPolicy { startup_timeout, answer_timeout: timeout }) => ready?,
-        never = diagnose(cluster, replica, address, &probe, timeout) => match never {},
-    }
+        address = ready(ipv4) => Some(address?),
+        () = only_ipv6 => None,
+    };
+    let address = match ready_on_ipv4 {
+        Some(address) => address,
+        None => ready(ipv6).await?,
+    };
     cluster.note_start(replica, StartPhase::Listening);
     cluster.set_pod(replica, PodState::Ready, Some(address.clone()));
     if entry.spec.freeze_for.is_none() {
@@ -170,11 +204,21 @@ async fn diagnose(
     probe: &Probe,
     timeout: Duration,
 ) -> Infallible {
+    let (began, mut is_logged) = (clock::now(), false);
     loop {
         sleep(DIAGNOSIS_PERIOD).await;
-        if let Err(error) = probe::check(address, probe, timeout).await {
-            cluster.set_unhealthy(replica, &format!("the health check at {address} fails: {error}"));
+        let Err(error) = probe::check(address, probe, timeout).await else { continue };
+        let listens = probe::check(address, &Probe::Tcp, timeout).await.is_ok();
+        let message = match probe {
+            Probe::Http { path, .. } if listens => format!("the health check at {address}{path} fails: {error}"),
+            // A slow start looks the same.
+            _ if began.elapsed() < LISTEN_GRACE => continue,
+            _ => format!("nothing listens at {address} yet; the server must use the port in $PORT or {{port}}"),
+        };
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(pod = %replica.pod, "not ready: {message}");
         }
+        cluster.set_unhealthy(replica, &message);
     }
 }
 

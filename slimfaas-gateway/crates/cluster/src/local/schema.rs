@@ -1,16 +1,21 @@
-//! The keys of `slimfaas.local.yaml` (`manifest` describes their meaning), and the merging of several files.
+//! The keys of `slimfaas.local.yaml` with their documentation, and the merging of several files.
 
 use std::collections::BTreeMap;
 
+use serde_json::{Value, json};
 use slimfaas_config::suggest;
 
+use self::KeyShape::{Anything, Keys, List, Named, Scalar};
 use super::document::{ManifestReport, YamlNode, YamlValue};
+
+/// Name, shape and description of a key.
+type Key = (&'static str, KeyShape, &'static str);
 
 pub(super) enum KeyShape {
     Scalar,
     List,
     /// A map with only these keys, ignoring case.
-    Keys(&'static [(&'static str, KeyShape)]),
+    Keys(&'static [Key]),
     /// A map whose case-sensitive keys the user chooses.
     Named(&'static KeyShape),
     /// A value that is accepted but ignored.
@@ -28,81 +33,136 @@ impl KeyShape {
     }
 }
 
-pub(super) static ROOT: KeyShape = KeyShape::Keys(&[
-    ("schemaVersion", KeyShape::Scalar),
-    ("name", KeyShape::Scalar),
+pub(super) static ROOT: KeyShape = Keys(&[
+    ("schemaVersion", Scalar, "Version of this format: `1`."),
+    ("name", Scalar, "Name of the state directory. Default: `slimfaas-local`."),
+    ("cluster", Keys(CLUSTER), "The gateways."),
+    ("processPorts", Keys(PORT_POOL), "The range from which replicas and processes get their ports."),
+    ("state", Keys(STATE), "The storage of queued requests, job runs and the admin token."),
+    ("functions", Named(&FUNCTION), "Functions by name: 3 to 63 lower-case letters, digits, `_` and `-`."),
+    ("jobs", Named(&JOB), "Jobs by name: 3 to 30 such characters."),
+    ("processes", Named(&PROCESS), "Processes that always run, such as a database or a front end, by name."),
+]);
+
+const CLUSTER: &[Key] = &[
+    ("nodes", Scalar, "Number of gateways, from 1 to 3. Default: 1."),
+    ("entrypointPort", Scalar, "A further HTTP port of the first gateway. Default: 30020."),
+    ("nodeHttpPortBase", Scalar, "HTTP port of the first gateway; the others use the following ones. Default: 30021."),
+    ("raftPortBase", Scalar, "Peer port of the first gateway, if there are several. Default: 3262."),
+    ("nodeLogLevel", Scalar, "`Trace`, `Debug`, `Information`, `Warning`, `Error` or `None`."),
+    ("exposeLogs", Anything, "Ignored: logs are always available with the admin token."),
+    ("allowedHosts", List, "Further host names of the gateway, such as `host.docker.internal`."),
+    ("allowedOrigins", List, "Origins of web pages that may call functions, such as `http://localhost:5173`."),
+];
+
+const PORT_POOL: &[Key] =
+    &[("from", Scalar, "First port. Default: 5000."), ("to", Scalar, "Last port. Default: 5999.")];
+
+const STATE: &[Key] = &[
+    ("mode", Scalar, "`persistent` (the default), or `ephemeral` to delete the state at exit."),
+    ("directory", Scalar, "Path, relative to the first manifest file. Default: `.slimfaas/NAME`."),
+];
+
+const COMMAND: Key = ("command", List, "The binary and its arguments, run without a shell.");
+const DIRECTORY: Key =
+    ("workingDirectory", Scalar, "Path, relative to the first manifest file. Default: its directory.");
+const ENVIRONMENT: Key =
+    ("environment", Named(&Scalar), "Variables in addition to those of the gateway's environment.");
+
+static FUNCTION: KeyShape = Keys(&[
+    COMMAND,
+    DIRECTORY,
+    ENVIRONMENT,
     (
-        "cluster",
-        KeyShape::Keys(&[
-            ("nodes", KeyShape::Scalar),
-            ("entrypointPort", KeyShape::Scalar),
-            ("nodeHttpPortBase", KeyShape::Scalar),
-            ("raftPortBase", KeyShape::Scalar),
-            ("nodeLogLevel", KeyShape::Scalar),
-            // Logs are always available, and always need the admin token.
-            ("exposeLogs", KeyShape::Anything),
-            ("allowedHosts", KeyShape::List),
-            ("allowedOrigins", KeyShape::List),
-        ]),
+        "watch",
+        List,
+        "Files, directories and globs whose changes restart the function, relative to its working directory.",
     ),
-    ("processPorts", KeyShape::Keys(&[("from", KeyShape::Scalar), ("to", KeyShape::Scalar)])),
-    ("state", KeyShape::Keys(&[("mode", KeyShape::Scalar), ("directory", KeyShape::Scalar)])),
-    ("functions", KeyShape::Named(&FUNCTION)),
-    ("jobs", KeyShape::Named(&JOB)),
-    ("processes", KeyShape::Named(&PROCESS)),
+    ("debugUrl", Scalar, "URL of a server that you start yourself, as in a debugger. It replaces `command`."),
+    ("annotations", Named(&Scalar), "The same as on Kubernetes. `SlimFaas/Function: \"true\"` is required."),
+    ("health", Keys(HEALTH), "An HTTP health check. Without one, a replica is ready once it accepts connections."),
+    ("shutdown", Keys(SHUTDOWN), "A POST request that asks a replica to exit, before SIGTERM."),
 ]);
 
-static FUNCTION: KeyShape = KeyShape::Keys(&[
-    ("command", KeyShape::List),
-    ("workingDirectory", KeyShape::Scalar),
-    ("debugUrl", KeyShape::Scalar),
-    ("annotations", KeyShape::Named(&KeyShape::Scalar)),
-    ("environment", KeyShape::Named(&KeyShape::Scalar)),
+const HEALTH: &[Key] = &[
+    ("path", Scalar, "Path that must answer 2xx or 3xx. Default: `/health`."),
     (
-        "health",
-        KeyShape::Keys(&[
-            ("path", KeyShape::Scalar),
-            ("periodSeconds", KeyShape::Scalar),
-            ("timeoutSeconds", KeyShape::Scalar),
-            ("startupTimeoutSeconds", KeyShape::Scalar),
-        ]),
+        "periodSeconds",
+        Scalar,
+        "Interval of checks once the replica is ready; three failures make it unready. Default: 1.",
     ),
-    ("shutdown", KeyShape::Keys(&[("path", KeyShape::Scalar), ("timeoutSeconds", KeyShape::Scalar)])),
+    ("timeoutSeconds", Scalar, "Timeout of one check. Default: 2."),
+    ("startupTimeoutSeconds", Scalar, "Time after which a replica that was never ready is restarted. Default: 120."),
+];
+
+const SHUTDOWN: &[Key] = &[
+    ("path", Scalar, "Path of the request. Default: `/shutdown`."),
+    ("timeoutSeconds", Scalar, "Time until SIGKILL. Default: 5."),
+];
+
+static JOB: KeyShape = Keys(&[
+    COMMAND,
+    DIRECTORY,
+    ENVIRONMENT,
+    ("annotations", Named(&Scalar), "The same as on a CronJob. `SlimFaas/Job: \"true\"` is required."),
+    ("ttlSecondsAfterFinished", Scalar, "Retention of a finished run. Default: 60."),
+    ("backoffLimit", Scalar, "Number of retries of a failed run. Default: 1."),
+    ("restartPolicy", Scalar, "`Never` (the default) or `OnFailure`."),
+    ("resources", Anything, "Ignored."),
 ]);
 
-static JOB: KeyShape = KeyShape::Keys(&[
-    ("command", KeyShape::List),
-    ("workingDirectory", KeyShape::Scalar),
-    ("annotations", KeyShape::Named(&KeyShape::Scalar)),
-    ("environment", KeyShape::Named(&KeyShape::Scalar)),
-    ("ttlSecondsAfterFinished", KeyShape::Scalar),
-    ("backoffLimit", KeyShape::Scalar),
-    ("restartPolicy", KeyShape::Scalar),
-    ("resources", KeyShape::Anything),
+static PROCESS: KeyShape = Keys(&[
+    COMMAND,
+    DIRECTORY,
+    ENVIRONMENT,
+    (
+        "port",
+        Scalar,
+        "A number, or `auto` for a port of the range. The process is ready once that accepts connections.",
+    ),
+    ("restartPolicy", Scalar, "`always` (the default), `onFailure` or `never`."),
 ]);
 
-static PROCESS: KeyShape = KeyShape::Keys(&[
-    ("command", KeyShape::List),
-    ("workingDirectory", KeyShape::Scalar),
-    ("environment", KeyShape::Named(&KeyShape::Scalar)),
-    ("port", KeyShape::Scalar),
-    ("restartPolicy", KeyShape::Scalar),
-]);
+/// Returns the JSON Schema (draft 7) of the manifest.
+pub fn json_schema() -> Value {
+    let mut schema = schema_of(&ROOT);
+    schema["$schema"] = json!("http://json-schema.org/draft-07/schema#");
+    schema["title"] = json!("slimfaas.local.yaml");
+    schema
+}
+
+/// Any value may be a string with a variable, or null to remove that of an earlier file.
+fn schema_of(shape: &KeyShape) -> Value {
+    let property = |(name, shape, description): &Key| {
+        let mut schema = schema_of(shape);
+        schema["description"] = json!(description);
+        (*name, schema)
+    };
+    match shape {
+        Scalar => json!({"type": ["string", "number", "boolean", "null"]}),
+        List => json!({"type": ["array", "null"], "items": schema_of(&Scalar)}),
+        Keys(keys) => {
+            let properties: Value = keys.iter().map(property).collect();
+            json!({"type": ["object", "null"], "properties": properties, "additionalProperties": false})
+        }
+        Named(inner) => json!({"type": ["object", "null"], "additionalProperties": schema_of(inner)}),
+        Anything => json!({}),
+    }
+}
 
 /// Changes keys to their canonical spelling; reports and removes unknown ones.
 pub(super) fn conform(node: YamlNode, shape: &KeyShape, path: &str, report: &ManifestReport) -> YamlNode {
     let at = node.at;
     let value = match (node.value, shape) {
-        (value, KeyShape::Anything) => value,
+        (value, Anything) => value,
         (YamlValue::Null, _) => YamlValue::Null,
-        (YamlValue::Text(text), KeyShape::Scalar) => YamlValue::Text(text),
-        (YamlValue::List(nodes), KeyShape::List) => {
+        (YamlValue::Text(text), Scalar) => YamlValue::Text(text),
+        (YamlValue::List(nodes), List) => {
             let conformed = nodes.into_iter().enumerate();
-            let conformed =
-                conformed.map(|(i, item)| conform(item, &KeyShape::Scalar, &format!("{path}[{i}]"), report));
+            let conformed = conformed.map(|(i, item)| conform(item, &Scalar, &format!("{path}[{i}]"), report));
             YamlValue::List(conformed.collect())
         }
-        (YamlValue::Map(entries), KeyShape::Named(inner)) => YamlValue::Map(
+        (YamlValue::Map(entries), Named(inner)) => YamlValue::Map(
             entries
                 .into_iter()
                 .map(|(name, entry)| {
@@ -111,7 +171,7 @@ pub(super) fn conform(node: YamlNode, shape: &KeyShape, path: &str, report: &Man
                 })
                 .collect(),
         ),
-        (YamlValue::Map(entries), KeyShape::Keys(keys)) => YamlValue::Map(conform_keys(entries, keys, path, report)),
+        (YamlValue::Map(entries), Keys(keys)) => YamlValue::Map(conform_keys(entries, keys, path, report)),
         (YamlValue::Bad, _) => YamlValue::Bad,
         (YamlValue::Text(_) | YamlValue::List(_) | YamlValue::Map(_), _) => {
             report.problem(at, path, format!("must be {}", shape.allowed()));
@@ -123,19 +183,19 @@ pub(super) fn conform(node: YamlNode, shape: &KeyShape, path: &str, report: &Man
 
 fn conform_keys(
     entries: BTreeMap<String, YamlNode>,
-    keys: &'static [(&'static str, KeyShape)],
+    keys: &'static [Key],
     path: &str,
     report: &ManifestReport,
 ) -> BTreeMap<String, YamlNode> {
     let mut known: BTreeMap<String, YamlNode> = BTreeMap::new();
     for (written, entry) in entries {
         let here = join(path, &written);
-        match keys.iter().find(|(key, _)| key.eq_ignore_ascii_case(&written)) {
+        match keys.iter().find(|(key, ..)| key.eq_ignore_ascii_case(&written)) {
             None => report.problem(entry.at, &here, unknown(&written, keys)),
-            Some((key, _)) if known.contains_key(*key) => {
+            Some((key, ..)) if known.contains_key(*key) => {
                 report.problem(entry.at, &here, format!("the same key as another spelling of {key}; keep one"));
             }
-            Some((key, shape)) => {
+            Some((key, shape, _)) => {
                 let entry = conform(entry, shape, &join(path, key), report);
                 known.insert((*key).to_owned(), entry);
             }
@@ -144,8 +204,8 @@ fn conform_keys(
     known
 }
 
-fn unknown(written: &str, keys: &[(&'static str, KeyShape)]) -> String {
-    let names: Vec<&str> = keys.iter().map(|(key, _)| *key).collect();
+fn unknown(written: &str, keys: &[Key]) -> String {
+    let names: Vec<&str> = keys.iter().map(|(key, ..)| *key).collect();
     let hint = suggest::did_you_mean(written, names.iter().copied());
     format!("unknown key; allowed: {}{hint}", names.join(", "))
 }
@@ -180,8 +240,8 @@ mod tests {
     use super::super::document::{SourcePosition, parse};
     use super::*;
 
-    static INNER: KeyShape = KeyShape::Keys(&[("command", KeyShape::List), ("workingDirectory", KeyShape::Scalar)]);
-    static SCHEMA: KeyShape = KeyShape::Keys(&[("name", KeyShape::Scalar), ("functions", KeyShape::Named(&INNER))]);
+    static INNER: KeyShape = Keys(&[COMMAND, DIRECTORY]);
+    static SCHEMA: KeyShape = Keys(&[("name", Scalar, ""), ("functions", Named(&INNER), "")]);
 
     fn layered(sources: &[&str]) -> (YamlNode, Vec<String>) {
         let report = ManifestReport::new(["one.yaml", "two.yaml"].map(str::to_owned).to_vec());
@@ -200,13 +260,37 @@ mod tests {
     }
 
     /// Converts a tree to JSON without the positions, which differ between files.
-    fn plain(node: &YamlNode) -> serde_json::Value {
+    fn plain(node: &YamlNode) -> Value {
         match &node.value {
             YamlValue::Map(entries) => entries.iter().map(|(key, node)| (key.clone(), plain(node))).collect(),
             YamlValue::List(nodes) => nodes.iter().map(plain).collect(),
             YamlValue::Text(text) => text.value.clone().into(),
-            YamlValue::Null | YamlValue::Bad => serde_json::Value::Null,
+            YamlValue::Null | YamlValue::Bad => Value::Null,
         }
+    }
+
+    fn rows(shape: &KeyShape, path: &str) -> String {
+        let row = |(name, shape, description): &Key| {
+            let path = join(path, name);
+            format!("| `{path}` | {description} |\n{}", rows(shape, &path))
+        };
+        match shape {
+            Keys(keys) => keys.iter().map(row).collect(),
+            Named(inner) => rows(inner, &join(path, "NAME")),
+            Scalar | List | Anything => String::new(),
+        }
+    }
+
+    #[test]
+    fn the_reference_page_lists_all_keys() {
+        const HEAD: &str = "| key | description |\n|---|---|\n";
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/local-manifest.md");
+        let current = std::fs::read_to_string(path).expect("the page exists");
+        let expected = format!("{}{HEAD}{}", current.split(HEAD).next().unwrap_or_default(), rows(&ROOT, ""));
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            return std::fs::write(path, expected).expect("written");
+        }
+        assert!(current == expected, "docs/local-manifest.md is out of date: run the tests once with UPDATE_DOCS=1");
     }
 
     #[test]

@@ -1,9 +1,8 @@
 //! The local [`Cluster`]: manages the replicas of all functions and their state in the table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
@@ -24,6 +23,7 @@ use super::manifest::{FunctionEntry, FunctionRuntime, Manifest, ProcessPort};
 use super::output::{Output, OutputSource, OutputTail};
 use super::ports::{PortLease, Ports};
 use super::process::Launcher;
+use super::reload::ManifestReload;
 use super::state::StateDirectory;
 
 /// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port pool.
@@ -39,24 +39,26 @@ pub struct LocalOptions {
     /// The `slimfaas` binary, normally the running one, which ends processes with the gateway (see `child`). `None`:
     /// processes start directly.
     pub wrapper: Option<PathBuf>,
+    /// The source of changes to the manifest; `None` if it has no files.
+    pub reload: Option<ManifestReload>,
 }
 
 /// The functions and processes of a manifest. Starts nothing before [`LocalCluster::run`].
 pub struct LocalCluster {
-    pub(super) manifest: Manifest,
+    pub(super) manifest: watch::Sender<Arc<Manifest>>,
+    pub(super) reload: Option<ManifestReload>,
     namespace: Arc<str>,
     table: Arc<Table>,
-    functions: BTreeMap<FunctionId, LocalFunction>,
-    processes: BTreeMap<String, AtomicBool>,
+    functions: Mutex<BTreeMap<FunctionId, Arc<LocalFunction>>>,
+    /// Names of the entries of `processes` that are ready.
+    ready_processes: Mutex<BTreeSet<String>>,
     /// The last exit of each entry of `processes` that has not been ready since.
     pub(super) process_failures: Mutex<BTreeMap<String, StartFailure>>,
     pub(super) ports: Arc<Ports>,
     /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its origin.
-    reserved_ports: BTreeMap<String, PortLease>,
+    reserved_ports: Mutex<BTreeMap<String, PortLease>>,
     pub(super) launcher: Launcher,
     output: Output,
-    /// The length of the longest name, to align the output.
-    name_width: usize,
     /// Replicas for the worker to start; at most `REPLICAS_MAX` per function.
     starts: mpsc::UnboundedSender<Replica>,
     pub(super) starting: Mutex<Option<mpsc::UnboundedReceiver<Replica>>>,
@@ -66,16 +68,16 @@ pub struct LocalCluster {
 }
 
 struct LocalFunction {
-    entry: FunctionEntry,
-    /// The function's binary, without the arguments, which may be secret.
-    binary: Option<Arc<str>>,
-    replicas_max: u32,
+    id: FunctionId,
     state: Mutex<SupervisedFunction>,
     /// Output by replica name, kept across restarts and scale-downs.
     outputs: Mutex<BTreeMap<Arc<str>, Arc<OutputTail>>>,
 }
 
 struct SupervisedFunction {
+    entry: Arc<FunctionEntry>,
+    /// The function has left the manifest and the table; its last replicas may still be draining.
+    is_removed: bool,
     requested: u32,
     /// The replicas, oldest first.
     replicas: Vec<ReplicaState>,
@@ -94,6 +96,9 @@ struct ReplicaState {
 /// The handle that the supervisor passes to the task of one replica.
 pub(super) struct Replica {
     pub(super) function: FunctionId,
+    owner: Arc<LocalFunction>,
+    /// The function's entry when the replica was created.
+    pub(super) entry: Arc<FunctionEntry>,
     pub(super) index: u32,
     pub(super) pod: Arc<str>,
     /// Stop requests from the supervisor. A closed channel counts as `Now`.
@@ -106,7 +111,7 @@ pub(super) enum Stop {
     No,
     /// Stop once the in-flight requests on these retired endpoints have finished.
     Drain(Vec<Arc<Endpoint>>),
-    /// Stop immediately: the gateway is shutting down.
+    /// Stop immediately: the gateway is shutting down, or another replica cannot start.
     Now,
 }
 
@@ -119,62 +124,87 @@ impl LocalCluster {
         namespace: &str,
         options: LocalOptions,
     ) -> Arc<Self> {
-        let functions = manifest.functions.iter().map(|(name, entry)| {
-            let state = Mutex::new(SupervisedFunction { requested: entry.spec.replicas_min, replicas: Vec::new() });
-            let replicas_max = replicas_max(&entry.spec);
-            let binary = match &entry.runs {
-                FunctionRuntime::Processes(launch) => launch.command.first().map(|binary| binary.as_str().into()),
-                FunctionRuntime::External(_) => None,
-            };
-            let (entry, outputs) = (entry.clone(), Mutex::default());
-            (FunctionId::new(namespace, name), LocalFunction { entry, binary, replicas_max, state, outputs })
-        });
-        let functions: BTreeMap<FunctionId, LocalFunction> = functions.collect();
         let (starts, starting) = mpsc::unbounded_channel();
-        let widths = manifest.functions.keys().map(|name| name.len() + "-0".len());
-        let others = manifest.processes.keys().chain(manifest.jobs.keys());
-        let name_width = widths.chain(others.map(String::len)).max().unwrap_or(0);
-        let ports = Ports::new(manifest.process_ports.clone());
-        let automatic = manifest.processes.iter().filter(|(_, entry)| entry.port == ProcessPort::Auto);
-        let reserved_ports = automatic.filter_map(|(name, _)| Some((name.clone(), ports.lease()?))).collect();
         let cluster = Arc::new(Self {
             namespace: namespace.into(),
             table,
-            functions,
-            processes: manifest.processes.keys().map(|name| (name.clone(), AtomicBool::new(false))).collect(),
+            functions: Mutex::default(),
+            ready_processes: Mutex::default(),
             process_failures: Mutex::default(),
-            ports,
-            reserved_ports,
-            launcher: Launcher { wrapper: options.wrapper, state: Arc::new(state), callers: Arc::default() },
+            ports: Ports::new(manifest.process_ports.clone()),
+            reserved_ports: Mutex::default(),
+            launcher: Launcher::new(options.wrapper, state),
             output: options.output,
-            name_width,
             starts,
             starting: Mutex::new(Some(starting)),
-            local_jobs: LocalJobs::new(namespace, &manifest.jobs),
+            local_jobs: LocalJobs::new(),
             dependencies: watch::Sender::new(0),
-            manifest,
+            manifest: watch::Sender::new(Arc::new(manifest.clone())),
+            reload: options.reload,
         });
-        for (id, function) in &cluster.functions {
-            match &function.entry.runs {
-                FunctionRuntime::Processes(_) => cluster.resize(id, function, function.entry.spec.replicas_min),
-                FunctionRuntime::External(address) => cluster.add_external_replica(id, function, address),
-            }
-        }
+        cluster.apply(manifest);
         cluster
+    }
+
+    pub(super) fn manifest(&self) -> Arc<Manifest> {
+        Arc::clone(&self.manifest.borrow())
+    }
+
+    /// Adds, changes and removes functions, jobs and processes. Only what runs differently is restarted.
+    pub(super) fn apply(&self, manifest: Manifest) {
+        let manifest = Arc::new(manifest);
+        let is_automatic = |name: &String| manifest.processes.get(name).is_some_and(|it| it.port == ProcessPort::Auto);
+        let mut reserved = self.reserved_ports.lock();
+        reserved.retain(|name, _| is_automatic(name));
+        let unreserved: Vec<_> =
+            manifest.processes.keys().filter(|it| is_automatic(it) && !reserved.contains_key(*it)).collect();
+        reserved.extend(unreserved.into_iter().filter_map(|name| Some((name.clone(), self.ports.lease()?))));
+        drop(reserved);
+        self.manifest.send_replace(Arc::clone(&manifest));
+        self.dependencies.send_modify(|generation| *generation += 1);
+        self.local_jobs.define(&self.namespace, &manifest.jobs);
+        let is_gone = |id: &FunctionId, _: &mut _| !manifest.functions.contains_key(&*id.name);
+        let gone: Vec<_> = self.functions.lock().extract_if(.., is_gone).collect();
+        for (id, function) in gone {
+            self.resize(&function, true, |state| (state.is_removed, state.requested) = (true, 0));
+            self.table.remove(&id);
+        }
+        for (name, entry) in &manifest.functions {
+            let (id, entry) = (FunctionId::new(&self.namespace, name), Arc::new(entry.clone()));
+            let new = || Arc::new(LocalFunction::new(id.clone(), Arc::clone(&entry)));
+            let function = Arc::clone(self.functions.lock().entry(id.clone()).or_insert_with(new));
+            let restarts = !function.lock().entry.runs_like(&entry);
+            self.resize(&function, restarts, |state| state.entry = entry);
+        }
+    }
+
+    /// Replaces the replicas of a function, and returns whether it has any. New requests wait for the new replicas,
+    /// while the old ones finish theirs.
+    pub(super) fn restart(&self, id: &FunctionId) -> bool {
+        self.function(id).is_some_and(|function| {
+            self.resize(&function, true, |_| {});
+            function.lock().requested > 0
+        })
+    }
+
+    fn function(&self, id: &FunctionId) -> Option<Arc<LocalFunction>> {
+        self.functions.lock().get(id).cloned()
     }
 
     /// Returns the origins of the web pages that entries of `processes` can serve, such as a front end.
     pub fn process_origins(&self) -> impl Iterator<Item = String> {
-        let ports = self.manifest.processes.keys().filter_map(|name| self.process_port(name));
-        ports.flat_map(|port| ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}")))
+        let ports: Vec<_> = self.manifest().processes.keys().filter_map(|name| self.process_port(name)).collect();
+        ports
+            .into_iter()
+            .flat_map(|port| ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}")))
     }
 
     /// Returns the port of an entry of `processes`; `None` if it has none, or the pool was exhausted at startup.
     pub(super) fn process_port(&self, name: &str) -> Option<u16> {
-        match self.manifest.processes.get(name)?.port {
+        match self.manifest().processes.get(name)?.port {
             ProcessPort::Absent => None,
             ProcessPort::Fixed(port) => Some(port),
-            ProcessPort::Auto => self.reserved_ports.get(name).map(PortLease::port),
+            ProcessPort::Auto => self.reserved_ports.lock().get(name).map(PortLease::port),
         }
     }
 
@@ -189,35 +219,40 @@ impl LocalCluster {
     }
 
     pub(super) fn stop_replicas(&self) {
-        for (id, function) in &self.functions {
+        for (id, function) in self.functions.lock().iter() {
             let mut state = function.lock();
             state.requested = 0;
             for replica in &mut state.replicas {
                 replica.pod.state = PodState::Terminating;
                 replica.stop.send_replace(Stop::Now);
             }
-            self.publish(id, function, &state);
+            self.publish(id, &state);
         }
     }
 
-    /// Changes the number of replicas, and updates the table.
-    fn resize(&self, id: &FunctionId, function: &LocalFunction, replicas: u32) {
-        let replicas = replicas.min(function.replicas_max);
-        let mut state = function.lock();
-        state.requested = replicas;
+    /// Changes a function, then starts and stops replicas to match it, and updates the table. With `restarts`, all
+    /// present replicas are replaced.
+    fn resize(&self, function: &Arc<LocalFunction>, restarts: bool, change: impl FnOnce(&mut SupervisedFunction)) {
+        let (id, mut state) = (&function.id, function.lock());
+        change(&mut state);
+        state.requested = state.requested.min(replicas_max(&state.entry.spec));
+        let wanted = match state.entry.runs {
+            FunctionRuntime::Processes(_) => state.requested as usize,
+            FunctionRuntime::External(_) => usize::from(!state.is_removed),
+        };
         let running = state.replicas.iter().filter(|replica| !replica.is_terminating()).count();
-        let running = u32::try_from(running).unwrap_or(u32::MAX);
-        let starts: Vec<Replica> = (running..replicas).map(|_| state.add(id)).collect();
+        let kept = if restarts { 0 } else { running.min(wanted) };
         let mut stops = Vec::new();
-        for _ in replicas..running {
+        for _ in kept..running {
             let Some(position) = state.next_to_stop() else { break };
             let replica = &mut state.replicas[position];
             replica.pod.state = PodState::Terminating;
             self.keep_endpoint(id, replica);
             stops.push((replica.stop.clone(), std::mem::take(&mut replica.former_endpoints)));
         }
+        let starts: Vec<Replica> = (kept..wanted).map(|_| state.add(function)).collect();
         // Update the table first, so that a stopping replica gets no new requests.
-        self.publish(id, function, &state);
+        self.publish(id, &state);
         drop(state);
         for (stop, endpoints) in stops {
             stop.send_replace(Stop::Drain(endpoints));
@@ -236,18 +271,6 @@ impl LocalCluster {
         replica.former_endpoints.extend(present.map(Arc::clone));
     }
 
-    fn add_external_replica(&self, id: &FunctionId, function: &LocalFunction, address: &Address) {
-        let mut state = function.lock();
-        let mut replica = state.add(id);
-        let pod = &mut state.replicas[0].pod;
-        pod.name = format!("{}-debug", id.name).into();
-        pod.url = Some(BaseUrl::http(address.clone()));
-        replica.pod = Arc::clone(&pod.name);
-        self.publish(id, function, &state);
-        drop(state);
-        self.start(replica);
-    }
-
     fn start(&self, replica: Replica) {
         if let Err(mpsc::error::SendError(replica)) = self.starts.send(replica) {
             // The cluster has stopped.
@@ -262,13 +285,16 @@ impl LocalCluster {
 
     /// Marks a replica as failed: its process cannot start or has exited, and is restarted after a backoff.
     pub(super) fn set_failed(&self, replica: &Replica, message: &str) {
+        // Its predecessor may hold a fixed port or a lock.
+        for former in replica.owner.lock().replicas.iter().filter(|known| known.is_terminating()) {
+            former.stop.send_replace(Stop::Now);
+        }
         self.change_pod(replica, PodState::Failed("CrashLoopBackOff".into()), None, Some(message.into()));
     }
 
     /// Records why the health check of a running replica fails, unless an earlier exit explains more.
     pub(super) fn set_unhealthy(&self, replica: &Replica, message: &str) {
-        let Some(function) = self.functions.get(&replica.function) else { return };
-        let mut state = function.lock();
+        let mut state = replica.owner.lock();
         let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
         if known.failure.as_ref().is_none_or(|last| last.severity == FailureSeverity::Slow) {
             known.failure = Some(StartFailure::new(FailureSeverity::Slow, "Unhealthy", message));
@@ -276,8 +302,7 @@ impl LocalCluster {
     }
 
     fn change_pod(&self, replica: &Replica, pod_state: PodState, address: Option<Address>, message: Option<Arc<str>>) {
-        let Some(function) = self.functions.get(&replica.function) else { return };
-        let mut state = function.lock();
+        let mut state = replica.owner.lock();
         let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
         if known.is_terminating() {
             return;
@@ -287,25 +312,32 @@ impl LocalCluster {
         known.pod.state = pod_state;
         known.pod.url = address.map(BaseUrl::http);
         known.pod.message = message;
-        self.publish(&replica.function, function, &state);
+        self.publish(&replica.function, &state);
     }
 
     pub(super) fn remove_pod(&self, replica: &Replica) {
-        let Some(function) = self.functions.get(&replica.function) else { return };
-        let mut state = function.lock();
+        let mut state = replica.owner.lock();
         state.replicas.retain(|known| known.index != replica.index);
-        self.publish(&replica.function, function, &state);
+        self.publish(&replica.function, &state);
     }
 
     /// Writes a function to the table. The caller holds the function's lock, to keep changes in order.
-    fn publish(&self, id: &FunctionId, function: &LocalFunction, state: &SupervisedFunction) {
+    fn publish(&self, id: &FunctionId, state: &SupervisedFunction) {
+        if state.is_removed {
+            return;
+        }
+        // Without the arguments, which may be secret.
+        let binary = match &state.entry.runs {
+            FunctionRuntime::Processes(launch) => launch.command.first().map(|binary| binary.as_str().into()),
+            FunctionRuntime::External(_) => None,
+        };
         self.table.put(FunctionReport {
             id: id.clone(),
             kind: WorkloadKind::Deployment,
             created: 0,
-            spec: Arc::clone(&function.entry.spec),
-            problems: Arc::clone(&function.entry.problems),
-            image: function.binary.clone(),
+            spec: Arc::clone(&state.entry.spec),
+            problems: Arc::clone(&state.entry.problems),
+            image: binary,
             replicas_requested: state.requested,
             autoscaler: None,
             pods: state.replicas.iter().map(|replica| replica.pod.clone()).collect(),
@@ -317,10 +349,6 @@ impl LocalCluster {
         self.table.note_start(&replica.function, phase, clock::now());
     }
 
-    pub(super) fn entry(&self, id: &FunctionId) -> Option<&FunctionEntry> {
-        self.functions.get(id).map(|function| &function.entry)
-    }
-
     pub(super) fn table(&self) -> &Table {
         &self.table
     }
@@ -330,26 +358,21 @@ impl LocalCluster {
     }
 
     pub(super) fn set_process_ready(&self, name: &str, ready: bool) {
-        if self.processes.get(name).is_some_and(|known| known.swap(ready, Ordering::SeqCst) != ready) {
+        let mut names = self.ready_processes.lock();
+        let has_changed = if ready { names.insert(name.to_owned()) } else { names.remove(name) };
+        if has_changed {
             self.dependencies.send_modify(|generation| *generation += 1);
         }
     }
 
-    /// The output of a replica, with one colour per function.
-    pub(super) fn replica_source(&self, replica: &Replica) -> OutputSource {
-        let position = self.functions.keys().position(|id| *id == replica.function);
-        self.source(&replica.pod, position.unwrap_or(0))
-    }
-
     /// Returns the buffer that keeps the output of a replica.
-    pub(super) fn replica_output(&self, replica: &Replica) -> Option<Arc<OutputTail>> {
-        let mut outputs = self.functions.get(&replica.function)?.outputs.lock();
+    pub(super) fn replica_output(replica: &Replica) -> Arc<OutputTail> {
         let new = || Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        Some(Arc::clone(outputs.entry(Arc::clone(&replica.pod)).or_insert_with(new)))
+        Arc::clone(replica.owner.outputs.lock().entry(Arc::clone(&replica.pod)).or_insert_with(new))
     }
 
     fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<OutputTail>, LogError> {
-        let function = self.functions.get(function).ok_or(LogError::Unknown)?;
+        let function = self.function(function).ok_or(LogError::Unknown)?;
         let present: Vec<Pod> = function.lock().replicas.iter().map(|replica| replica.pod.clone()).collect();
         let outputs = function.outputs.lock();
         let output = match &wanted.pod {
@@ -363,13 +386,13 @@ impl LocalCluster {
         output.cloned().ok_or(LogError::Unknown)
     }
 
-    pub(super) fn job_source(&self, job: &FunctionId) -> OutputSource {
-        let position = self.manifest.jobs.keys().position(|name| **name == *job.name).unwrap_or(0);
-        self.source(&job.name, self.functions.len() + self.processes.len() + position)
-    }
-
-    pub(super) fn source(&self, name: &str, position: usize) -> OutputSource {
-        self.output.source(name, position, self.name_width)
+    /// Returns the destination for the output of a process with this `label`. Each `entry` of the manifest has a colour.
+    pub(super) fn source(&self, entry: &str, label: &str) -> OutputSource {
+        let manifest = self.manifest();
+        let others = || manifest.processes.keys().chain(manifest.jobs.keys());
+        let position = manifest.functions.keys().chain(others()).position(|name| name == entry);
+        let widths = manifest.functions.keys().map(|name| name.len() + "-0".len()).chain(others().map(String::len));
+        self.output.source(label, position.unwrap_or(0), widths.max().unwrap_or(0))
     }
 }
 
@@ -379,29 +402,25 @@ impl Cluster for LocalCluster {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
         Box::pin(async move {
             let Scaling { function, to: replicas, .. } = scaling;
-            let found = self.functions.get(function).ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+            let found = self.function(function).ok_or_else(|| ScaleError::Unknown(function.clone()))?;
             self.table.note_start(function, StartPhase::Requested, clock::now());
-            match found.entry.runs {
-                FunctionRuntime::Processes(_) => self.resize(function, found, *replicas),
-                FunctionRuntime::External(_) => {
-                    let mut state = found.lock();
-                    state.requested = (*replicas).min(found.replicas_max);
-                    self.publish(function, found, &state);
-                }
-            }
+            self.resize(&found, false, |state| state.requested = *replicas);
             Ok(())
         })
     }
 
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {
         match name {
-            Dependency::Process(name) => self.processes.get(name).map(|ready| ready.load(Ordering::SeqCst)),
+            Dependency::Process(name) => {
+                self.manifest().processes.contains_key(name).then(|| self.ready_processes.lock().contains(name))
+            }
             Dependency::Workload(_) => None,
         }
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
-        let state = self.functions.get(workload)?.lock();
+        let function = self.function(workload)?;
+        let state = function.lock();
         let starting = state.replicas.iter().filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
         StartFailure::worst(starting.map(|replica| replica.failure.clone()))
     }
@@ -424,6 +443,12 @@ impl Cluster for LocalCluster {
 }
 
 impl LocalFunction {
+    fn new(id: FunctionId, entry: Arc<FunctionEntry>) -> Self {
+        let state =
+            SupervisedFunction { requested: entry.spec.replicas_min, entry, is_removed: false, replicas: Vec::new() };
+        Self { id, state: Mutex::new(state), outputs: Mutex::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, SupervisedFunction> {
         self.state.lock()
     }
@@ -431,15 +456,28 @@ impl LocalFunction {
 
 impl SupervisedFunction {
     /// Adds a replica with the lowest free index.
-    fn add(&mut self, id: &FunctionId) -> Replica {
+    fn add(&mut self, owner: &Arc<LocalFunction>) -> Replica {
+        let id = &owner.id;
         let taken = |index: &u32| self.replicas.iter().any(|replica| replica.index == *index);
         let index = (0..).find(|index| !taken(index)).expect("fewer replicas than numbers");
-        let name: Arc<str> = format!("{}-{index}", id.name).into();
+        let (name, url): (Arc<str>, _) = match &self.entry.runs {
+            FunctionRuntime::Processes(_) => (format!("{}-{index}", id.name).into(), None),
+            FunctionRuntime::External(address) => {
+                (format!("{}-debug", id.name).into(), Some(BaseUrl::http(address.clone())))
+            }
+        };
         let (stop, stopped) = watch::channel(Stop::No);
         let state = PodState::Pending(None);
-        let pod = Pod { name: Arc::clone(&name), url: None, direct_url: None, state, message: None };
+        let pod = Pod { name: Arc::clone(&name), url, direct_url: None, state, message: None };
         self.replicas.push(ReplicaState { index, pod, failure: None, former_endpoints: Vec::new(), stop });
-        Replica { function: id.clone(), index, pod: name, stop: stopped }
+        Replica {
+            function: id.clone(),
+            owner: Arc::clone(owner),
+            entry: Arc::clone(&self.entry),
+            index,
+            pod: name,
+            stop: stopped,
+        }
     }
 
     /// The newest replica that is not ready, or else the newest one.

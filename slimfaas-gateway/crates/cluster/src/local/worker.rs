@@ -1,5 +1,6 @@
 //! The task that starts replicas, job runs and dependencies, and stops them at shutdown.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,12 +8,16 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
+use super::manifest::ProcessEntry;
 use super::process::SHUTDOWN_TIMEOUT;
 use super::supervisor::LocalCluster;
-use super::{dependency, job_runner, replica};
+use super::{dependency, job_runner, reload, replica};
 
 /// Margin that the shutdown of the cluster adds to the longest shutdown timeout.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
+
+/// An entry of `processes`, and the signal that stops its task.
+type RunningProcess = (ProcessEntry, watch::Sender<bool>);
 
 impl LocalCluster {
     /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it once, on a runtime
@@ -23,17 +28,18 @@ impl LocalCluster {
         let runs = self.local_jobs.starting.lock().take();
         let mut runs = runs.expect("run is called once");
         let mut stop = std::pin::pin!(stop);
-        let stopping = watch::Sender::new(false);
-        let mut tasks = JoinSet::new();
-        for (position, name) in self.manifest.processes.keys().enumerate() {
-            let output = self.source(name, self.manifest.functions.len() + position);
-            tasks.spawn(dependency::run(Arc::clone(&self), name.clone(), output, stopping.subscribe()));
-        }
+        let (mut tasks, mut processes) = (JoinSet::new(), BTreeMap::new());
+        let mut manifest = self.manifest.subscribe();
+        manifest.mark_changed();
+        let mut reloading = std::pin::pin!(reload::run(&self, self.reload.as_ref()));
+        let reaper = self.launcher.start_reaper();
         loop {
             tokio::select! {
                 // Nothing starts after the stop.
                 biased;
                 () = &mut stop => break,
+                Ok(()) = manifest.changed() => self.follow_processes(&mut processes, &mut tasks),
+                never = &mut reloading => match never {},
                 Some(replica) = starting.recv() => {
                     tasks.spawn(replica::run(Arc::clone(&self), replica));
                 }
@@ -49,7 +55,7 @@ impl LocalCluster {
         while let Ok(replica) = starting.try_recv() {
             self.remove_pod(&replica);
         }
-        stopping.send_replace(true);
+        drop(processes);
         self.stop_replicas();
         let all = async {
             while let Some(ended) = tasks.join_next().await {
@@ -61,10 +67,40 @@ impl LocalCluster {
         }
         // Dropping the remaining tasks kills their processes.
         tasks.shutdown().await;
+        if let Some(mut reaper) = reaper {
+            // Waiting closes its standard input.
+            timeout(STOP_MARGIN, reaper.wait()).await.ok();
+        }
+    }
+
+    /// Starts, restarts and stops the entries of `processes` to match the manifest.
+    fn follow_processes(self: &Arc<Self>, running: &mut BTreeMap<String, RunningProcess>, tasks: &mut JoinSet<()>) {
+        let manifest = self.manifest();
+        for (name, (entry, stop)) in running.iter() {
+            if manifest.processes.get(name) != Some(entry) {
+                stop.send_replace(true);
+            }
+        }
+        for (name, entry) in &manifest.processes {
+            if running.get(name).is_some_and(|(_, stop)| !*stop.borrow()) {
+                continue;
+            }
+            let (stop, stopping) = watch::channel(false);
+            let former = running.insert(name.clone(), (entry.clone(), stop));
+            let (cluster, name, entry) = (Arc::clone(self), name.clone(), entry.clone());
+            tasks.spawn(async move {
+                // The former process may hold the same port and files.
+                if let Some((_, former)) = former {
+                    former.closed().await;
+                }
+                dependency::run(cluster, name, &entry, stopping).await;
+            });
+        }
     }
 
     fn stop_deadline(&self) -> Duration {
-        let timeouts = self.manifest.functions.values().filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
+        let manifest = self.manifest();
+        let timeouts = manifest.functions.values().filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
         timeouts.chain([SHUTDOWN_TIMEOUT]).max().unwrap_or(SHUTDOWN_TIMEOUT) + STOP_MARGIN
     }
 }

@@ -617,7 +617,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "info,openraft=off",
         doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; `slimfaas` covers all of the \
               gateway. `openraft` logs each attempt \
-              to reach an unavailable node; the gateway logs the relevant events itself.",
+              to reach an unavailable node; the gateway logs the relevant events itself. The local mode shows \
+              only warnings and changes of replicas by default.",
         value: Text("`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`", |draft, text| {
             let filter = tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
             let invalid = |_error| "allowed: a level, or part=level, separated by commas".to_owned();

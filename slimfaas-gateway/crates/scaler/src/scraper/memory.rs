@@ -214,7 +214,7 @@ fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
     })
 }
 
-fn parse(function: &FunctionId, trigger: &ScaleTrigger) -> Result<Query, QueryError> {
+pub(super) fn parse(function: &FunctionId, trigger: &ScaleTrigger) -> Result<Query, QueryError> {
     promql::parse(&promql::replace_placeholders(&trigger.query, &function.name, &function.namespace))
 }
 

@@ -20,7 +20,7 @@ use slimfaas_runtime::net::client::{self, OpenResponse};
 use slimfaas_runtime::{clock, net};
 use tokio::runtime::Runtime;
 
-use crate::{listed, why};
+use crate::{connection, listed, local};
 
 /// Maximum wait for a connection, which includes the start of a gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ impl StoreTarget {
     pub(super) fn read<'a>(&self, runtime: &'a Runtime, operation: AdminOperation) -> Result<Box<dyn Read + 'a>> {
         let Some(url) = &self.url else { return Ok(Box::new(reply(self.local.send(runtime, operation, false)?)?)) };
         let token =
-            why::token(self.token_file.as_deref(), url)?.context("--url needs the admin token: --token-file")?;
+            connection::token(self.token_file.as_deref(), url)?.context("--url needs the admin token: --token-file")?;
         let path = if operation == AdminOperation::Backup { "/store/backup" } else { "/store/status" };
         let (status, body) = get(runtime, url, path, &token).with_context(|| format!("no answer from {url}"))?;
         ensure!(status != StatusCode::NOT_FOUND, "the gateway at {url} rejects the admin token, or has no store");
@@ -101,7 +101,7 @@ impl LocalTarget {
     /// Returns the configuration that a gateway would have here, and the store's directory.
     fn locate(&self) -> Result<(Config, PathBuf)> {
         let config = if self.directory.is_none() && Path::new(manifest::DEFAULT_FILE).is_file() {
-            let (manifest, _) = manifest::load(&[manifest::DEFAULT_FILE.into()], &[], &env::process_variables())
+            let (manifest, _) = manifest::load(&[manifest::DEFAULT_FILE.into()], &[], &local::variables(Path::new("")))
                 .map_err(|problems| listed("cannot load the manifest; select the store with --directory", &problems))?;
             source::local_node(0, &manifest, &env::from_process_for_local()?.config)
         } else {

@@ -39,7 +39,7 @@ pub(super) const TTL_MARGIN_SECONDS: u32 = 600;
 const NONROOT_USER: u32 = 65532;
 
 /// Converts a CronJob to a job definition, or returns `None` if it does not define a SlimFaas job.
-pub(super) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, KubeJobSpec)> {
+pub(crate) fn definition(object: CronJob) -> Option<(FunctionId, ClusterJob, KubeJobSpec)> {
     let ObjectMeta { annotations, name, namespace, deletion_timestamp, .. } = object.metadata;
     let (annotations, name) = (annotations.unwrap_or_default(), name?);
     if deletion_timestamp.is_some() || !jobs::is_job(&annotations) {

@@ -89,7 +89,7 @@ functions:
   fib-1:
     command: [./fib, '--port={port}', '$${HOME}', '${SECRET}']
     workingDirectory: sub
-    annotations: {SlimFaas/Function: 'TRUE', SlimFaas/ReplicasMin: 2, SlimFaas/DependsOn: 'processes:db.1,other'}
+    annotations: {SlimFaas/Function: 'TRUE', SlimFaas/ReplicasMin: 2, SlimFaas/DependsOn: 'processes:db.1,dbg'}
     environment: {VERSION: 1.10, URL: 'http://localhost:{port}', EMPTY: '', GONE: ~}
     health: {path: '/h?x={replica}', periodSeconds: 3, timeoutSeconds: 4, startupTimeoutSeconds: 5}
     shutdown: {timeoutSeconds: 9}

@@ -1,0 +1,102 @@
+//! `slimfaas check`: finds mistakes in an installation or in manifests.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::Args;
+use serde_json::{Value, json};
+use slimfaas_cluster::kube::check::{self, Examination, Finding, Permission, ScalerRules, Severity};
+use slimfaas_scaler::dependency_problems;
+use slimfaas_scaler::scraper::query_problems;
+
+use crate::connection::ClusterOptions;
+use crate::output::{OutputOptions, note, printable};
+use crate::why::wrap;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  slimfaas check                              all namespaces that you may read
+  slimfaas check -f deployment.yaml -f k8s/
+  helm template ./chart | slimfaas check -f -";
+
+#[derive(Args)]
+pub(super) struct CheckArguments {
+    /// A manifest, a directory of manifests, or - for standard input; may be repeated. No cluster is contacted.
+    #[arg(short, long = "file")]
+    file: Vec<PathBuf>,
+    /// Fail on warnings too.
+    #[arg(long)]
+    strict: bool,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+    #[command(flatten)]
+    output: OutputOptions,
+}
+
+pub(super) async fn run(arguments: CheckArguments) -> Result<()> {
+    let (examination, denied) = if arguments.file.is_empty() {
+        of_cluster(&arguments.cluster).await.context("cannot examine the cluster; examine manifests with --file")?
+    } else {
+        let objects = arguments.file.iter().map(|path| read(path)).collect::<Result<Vec<_>>>()?.concat();
+        ensure!(!objects.is_empty(), "the files contain no Kubernetes object; render charts and kustomizations first");
+        let examination = Examination::new(objects, false, arguments.cluster.namespace.as_deref().unwrap_or("default"));
+        let denied =
+            examination.permissions().into_iter().filter(|permission| !examination.grants(permission)).collect();
+        (examination, denied)
+    };
+    let gateways = examination.gateways();
+    let (findings, functions) =
+        examination.finish(&denied, ScalerRules { dependencies: dependency_problems, triggers: query_problems });
+    let errors = findings.iter().filter(|finding| finding.severity == Severity::Error).count();
+    let counts =
+        [(gateways, "installation"), (functions, "function"), (errors, "error"), (findings.len() - errors, "warning")];
+    let counts = counts.map(|(count, word)| format!("{count} {word}{}", if count == 1 { "" } else { "s" }));
+    let text = || format!("{}{}\n", findings.iter().map(describe).collect::<String>(), counts.join(", "));
+    arguments.output.print(&json!(findings), text)?;
+    ensure!(
+        gateways > 0 || !arguments.file.is_empty(),
+        "found no gateway; install one, or ask for permission to list StatefulSets"
+    );
+    ensure!(errors == 0 && (findings.is_empty() || !arguments.strict), "the check has failed");
+    Ok(())
+}
+
+/// Returns the cluster's objects, and the permissions that its gateways lack.
+async fn of_cluster(options: &ClusterOptions) -> Result<(Examination, Vec<Permission>)> {
+    let cluster = options.connect().await?;
+    let (objects, forbidden) = cluster.objects().await?;
+    if !forbidden.is_empty() {
+        note(&format!("You may not list every {}, so findings may be missing or wrong.", forbidden.join(", ")));
+    }
+    let (examination, mut denied) = (Examination::new(objects, true, ""), Vec::new());
+    for permission in examination.permissions() {
+        match cluster.is_granted(&permission).await? {
+            Some(is_granted) => denied.extend((!is_granted).then_some(permission)),
+            None => {
+                note("You may not create SubjectAccessReviews, so RBAC is not examined.");
+                break;
+            }
+        }
+    }
+    Ok((examination, denied))
+}
+
+fn read(path: &Path) -> Result<Vec<Value>> {
+    if path.is_dir() {
+        let is_manifest =
+            |path: &PathBuf| path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
+        let files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        return Ok(files.into_iter().filter(is_manifest).map(|file| read(&file)).collect::<Result<Vec<_>>>()?.concat());
+    }
+    let text = if path.as_os_str() == "-" { io::read_to_string(io::stdin()) } else { fs::read_to_string(path) };
+    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+    check::parse(&text).map_err(|error| anyhow!("{}: {error}", path.display()))
+}
+
+fn describe(Finding { severity, object, message }: &Finding) -> String {
+    let mut text =
+        format!("{}: {}\n", if *severity == Severity::Error { "error" } else { "warning" }, printable(object));
+    wrap(message, "  ", &mut text);
+    text + "\n"
+}

@@ -1,0 +1,47 @@
+//! The command line reaches a gateway by the kubeconfig, and checks its installation.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use slimfaas_tests::tools;
+
+use super::cluster::{ClusterAccess, TIMEOUT, wait};
+use super::fixture::{Fixture, Install};
+use super::functions::{FUNCTION, Workload};
+
+#[test]
+fn commands_need_no_port_forward() -> Result<()> {
+    let Some(fixture) = Fixture::empty("commands", ClusterAccess::Shared)? else { return Ok(()) };
+    fixture.kubectl(&[
+        "create",
+        "secret",
+        "generic",
+        "slimfaas-admin",
+        &format!("--from-literal=token={}", "5".repeat(32)),
+    ])?;
+    let fixture = fixture.with_gateway(&Install::default())?;
+    let annotations = &[FUNCTION, ("SlimFaas/DefaultVisibility", "Private"), ("SlimFaas/ReplicaMin", "1")];
+    fixture.apply(&Workload { name: "orders", annotations, ..Workload::default() }.yaml())?;
+    let shows = |arguments: &str, succeeds: bool, expected: &str| {
+        wait(expected, TIMEOUT, || {
+            let output = Command::new(tools::gateway_binary()?)
+                .args(arguments.split(' '))
+                .args(["-n", &fixture.namespace])
+                .output()?;
+            ensure!(
+                output.status.success() == succeeds && String::from_utf8_lossy(&output.stdout).contains(expected),
+                "{output:?}"
+            );
+            Ok(Some(()))
+        })
+    };
+    shows("status", true, "Check SlimFaas/ReplicaMin")?;
+    shows("wake orders", true, "waking")?;
+    fixture.wait_replicas("deployment", "orders", 1, TIMEOUT)?;
+    shows("why orders", true, "Scaled from 0 to 1")?;
+    shows("logs orders", true, "")?;
+    shows("queue pause orders", true, "paused")?;
+    shows("check -ojson", false, "SlimFaas/ReplicaMin")?;
+    fixture.kubectl(&["patch", "role/slimfaas", "--type=json", r#"--patch=[{"op": "remove", "path": "/rules/1"}]"#])?;
+    shows("check -ojson", false, "resources: [deployments/scale], verbs: [patch]")
+}

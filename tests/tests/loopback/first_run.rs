@@ -1,0 +1,299 @@
+//! A user's own program in local mode: one command, edits, and no process left behind.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use slimfaas_tests::process::{Scratch, Server, Signal};
+use slimfaas_tests::require::skip_or_fail;
+use slimfaas_tests::{report, tools};
+
+use super::client::{self, eventually};
+use super::gateway::{Gateway, claim_ports, loopback};
+
+const LIMIT: Duration = Duration::from_secs(180);
+const NOBODY: u32 = 65_534;
+
+const PYTHON: &str = "import http.server, os
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.send_header('content-length', '3'); self.end_headers(); self.wfile.write(b'old')
+    def log_message(self, *_): pass
+http.server.ThreadingHTTPServer(('', int(os.environ['PORT'])), Handler).serve_forever()";
+/// Listens on IPv6 only if the machine has that, as Node.js does for `localhost` on many systems.
+const NODE: &str = "const server = require('http').createServer((_, response) => response.end('old'));
+server.once('error', () => server.listen(process.env.PORT, '127.0.0.1')).listen(process.env.PORT, '::1')";
+const GO: &str = r#"package main
+import ("net/http"; "os")
+func answer(w http.ResponseWriter, _ *http.Request) { w.Write([]byte("old")) }
+func main() { http.ListenAndServe(":"+os.Getenv("PORT"), http.HandlerFunc(answer)) }"#;
+
+/// An empty directory of a user who is not root, with the gateway's binary in `PATH`.
+struct Project {
+    home: Scratch,
+    dir: PathBuf,
+}
+
+impl Project {
+    fn new() -> Result<Self> {
+        let home = Scratch::new("home")?;
+        let (dir, binary) = (home.path().join("project"), home.path().join("slimfaas"));
+        fs::create_dir(&dir)?;
+        // The build directory may be closed to that user.
+        let built = tools::gateway_binary()?;
+        fs::hard_link(&built, &binary).or_else(|_other_volume| fs::copy(&built, &binary).map(drop))?;
+        if is_root() {
+            [home.path(), &dir].iter().try_for_each(|path| std::os::unix::fs::chown(path, Some(NOBODY), None))?;
+        }
+        Ok(Self { home, dir })
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let path = format!("{}:{}", self.home.path().display(), std::env::var("PATH").unwrap_or_default());
+        let mut command = Command::new("/bin/sh");
+        command
+            .args(["-ec", script])
+            .current_dir(&self.dir)
+            .env_clear()
+            .env("PATH", path)
+            .env("HOME", self.home.path());
+        command.env("SlimFaas__Dashboard__Port", claim_ports(1).unwrap_or_default().to_string());
+        if is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+
+    /// Starts `slimfaas local run` with these further arguments.
+    fn serve(&self, arguments: &str) -> Result<(Server, SocketAddr)> {
+        let address = loopback(claim_ports(2)? + 1);
+        let mut command = self.shell(&format!("exec slimfaas local run --port {} {arguments}", address.port()));
+        Ok((Server::start("gateway", &mut command, address, self.home.path())?, address))
+    }
+
+    fn run(&self, script: &str) -> Result<String> {
+        let output = self.shell(script).output()?;
+        ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+fn call(address: SocketAddr, path: &str) -> Result<client::Answer> {
+    let mut connection = client::Connection::open_within(address, LIMIT)?;
+    connection.send(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n"))?;
+    connection.answer()
+}
+
+fn answers_and_follows_edits(tool: &str, file: &str, source: &str, command: &str) -> Result<()> {
+    let Ok(_found) = tools::find(tool).inspect_err(|error| skip_or_fail("applications", file, error)) else {
+        return Ok(());
+    };
+    let project = Project::new()?;
+    fs::write(project.dir.join(file), source)?;
+    let (gateway, address) = project.serve(&format!("-- {command}"))?;
+    let text = || {
+        let answer = call(address, "/function/app/")?;
+        ensure!(answer.status == 200, "{} {}\n{}", answer.status, answer.text(), gateway.output());
+        Ok(answer.text())
+    };
+    ensure!(text()? == "old");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                text()?;
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            anyhow::Ok(())
+        });
+        let edited = Instant::now();
+        let live = fs::write(project.dir.join(file), source.replace("old", "new")).map_err(anyhow::Error::from);
+        let live = live.and_then(|()| eventually("the edit is live", LIMIT, || Ok((text()? == "new").then_some(()))));
+        report::line(format_args!("first_run: an edit of {file} was live after {:.2?}", edited.elapsed()));
+        is_over.store(true, Ordering::Relaxed);
+        load.join().expect("errors are returned").and(live)
+    })?;
+    ensure!(fs::read_dir(&project.dir)?.count() == 1, "the project's directory has more than the source");
+    ensure!(project.run("slimfaas status")?.contains("Awake"));
+    Ok(())
+}
+
+#[test]
+fn python_answers_after_one_command_and_follows_edits() -> Result<()> {
+    answers_and_follows_edits("python3", "app.py", PYTHON, "python3 app.py")
+}
+
+#[test]
+fn node_answers_after_one_command_and_follows_edits() -> Result<()> {
+    answers_and_follows_edits("node", "server.js", NODE, "node server.js")
+}
+
+#[test]
+fn go_answers_after_one_command_and_follows_edits() -> Result<()> {
+    answers_and_follows_edits("go", "main.go", GO, "go run main.go")
+}
+
+#[test]
+fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Result<()> {
+    let project = Project::new()?;
+    let (gateway, address) = project.serve("--watch . -- flock --nonblock ../lock slimfaas example-function")?;
+    let mut stream = client::Connection::open_within(address, LIMIT)?;
+    stream.send("GET /function/app/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
+    stream.head()?;
+    fs::write(project.dir.join("edited"), "")?;
+    let is_new = || Ok(call(address, "/function/app/hello/x")?.text().contains("example-1").then_some(()));
+    // Well before the drain would time out.
+    eventually("the new process answers", LIMIT / 2, is_new).with_context(|| gateway.output())
+}
+
+/// Returns the command lines of the processes that run in `dir`.
+fn processes_in(dir: &Path) -> Vec<String> {
+    let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    let inside = all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
+    inside.filter_map(|process| fs::read_to_string(process.join("cmdline")).ok()).collect()
+}
+
+#[test]
+fn no_process_outlives_the_gateway() -> Result<()> {
+    for signal in [Signal::INT, Signal::HUP, Signal::KILL] {
+        let project = Project::new()?;
+        let (mut gateway, address) = project.serve("-- sh -c 'setsid sleep 600 & slimfaas example-function; true'")?;
+        ensure!(call(address, "/function/app/")?.status == 200, "{}", gateway.output());
+        eventually("the daemon runs", LIMIT, || {
+            Ok(processes_in(&project.dir).iter().any(|it| it.starts_with("sleep")).then_some(()))
+        })?;
+        gateway.signal(signal)?;
+        ensure!(gateway.wait(LIMIT)?.success() || signal == Signal::KILL, "{}", gateway.output());
+        eventually("all have ended", LIMIT, || Ok(processes_in(&project.dir).is_empty().then_some(())))
+            .with_context(|| format!("{signal:?}: {:?}", processes_in(&project.dir)))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_failing_health_check_is_explained() -> Result<()> {
+    let project = Project::new()?;
+    let (gateway, _) = project.serve("--health /status/503 -a SlimFaas/ReplicasMin=1 -- slimfaas example-function")?;
+    eventually("the path and the status are named", LIMIT, || {
+        let why = project.run("slimfaas why app -o json");
+        Ok(why.is_ok_and(|why| why.contains("/status/503 fails: status 503")).then_some(()))
+    })
+    .with_context(|| gateway.output())
+}
+
+#[test]
+fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
+    let function = |name: &str, shown: &str, more: &str| {
+        format!(
+            "  {name}:\n    command: ['${{SLIMFAAS_EXE}}', example-function, --name, {shown}]\n    \
+             annotations: {{SlimFaas/Function: 'true', {more}}}\n"
+        )
+    };
+    let gateway = Gateway::local(
+        &[function("kept", "kept", ""), function("changed", "first", ""), function("gone", "gone", "")].concat(),
+    )?;
+    let write = |functions: &str| {
+        fs::write(gateway.directory().join("slimfaas.local.yaml"), format!("name: test\nfunctions:\n{functions}"))
+    };
+    let greets = |name: &str, expected: &str| {
+        let greets = || Ok(gateway.get(format!("/function/{name}/hello/x"))?.text().contains(expected).then_some(()));
+        eventually(expected, LIMIT, greets).with_context(|| gateway.log())
+    };
+    [("kept", "kept-0"), ("changed", "first"), ("gone", "gone")]
+        .iter()
+        .try_for_each(|(name, shown)| greets(name, shown))?;
+
+    let others = "processes:\n  db: {command: ['${SLIMFAAS_EXE}', example-function], port: auto}\n\
+                  jobs:\n  report: {command: ['${SLIMFAAS_EXE}', example-job], annotations: {SlimFaas/Job: 'true'}}\n";
+    let kept = function("kept", "kept", "SlimFaas/TimeoutSecondBeforeSetReplicasMin: '900'");
+    write(
+        &[
+            &*kept,
+            &function("changed", "second", ""),
+            &function("added", "added", "SlimFaas/DependsOn: 'processes:db'"),
+            others,
+        ]
+        .concat(),
+    )?;
+    greets("added", "added")?;
+    greets("changed", "second")?;
+    ensure!(gateway.get("/function/gone/")?.status == 404 && gateway.get("/jobs/status")?.text().contains("report"));
+    gateway.wait_for_log("process stopped pod=gone-0")?;
+    ensure!(gateway.log().matches("process started pod=kept-").count() == 1, "an annotation has restarted it");
+
+    fs::write(gateway.directory().join("slimfaas.local.yaml"), "")?;
+    gateway.wait_for_log("the manifest is empty")?;
+    write(&format!("{kept}    comand: [x]\n"))?;
+    gateway.wait_for_log("slimfaas.local.yaml:6 functions.kept.comand")?;
+    greets("added", "added")?;
+    write(&function("kept", "kept", "SlimFaas/DefaultVisibility: Private"))?;
+    eventually("it is private", LIMIT, || Ok((gateway.get("/function/kept/")?.status == 404).then_some(())))
+}
+
+/// Runs the `sh` blocks of the guide's local part. A block that starts a gateway runs in a terminal of its own.
+#[test]
+fn the_getting_started_guide_works_as_written() -> Result<()> {
+    let port = std::net::TcpListener::bind(loopback(30_021)).context("port 30021 is in use");
+    if let Err(error) = port.and(tools::find("python3")).and(tools::find("curl")) {
+        skip_or_fail("applications", "the guide", error);
+        return Ok(());
+    }
+    let guide = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started.md"))?;
+    let local = guide
+        .split_once("## Serve your own")
+        .and_then(|(_, rest)| rest.split("## Deploy").next())
+        .context("sections")?;
+    let (project, mut gateway, mut shown) = (Project::new()?, None::<Server>, String::new());
+    for block in local.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
+        if let Some(at) = block.find("slimfaas local run").or_else(|| block.find("slimfaas local up")) {
+            gateway.take().map(|mut former| former.terminate(LIMIT)).transpose()?;
+            let script = format!("{}exec {}", &block[..at], &block[at..]);
+            let started = gateway.insert(Server::start(
+                "gateway",
+                &mut project.shell(&script),
+                loopback(30_021),
+                project.home.path(),
+            )?);
+            eventually("it is ready", LIMIT, || Ok((call(loopback(30_021), "/ready")?.status == 200).then_some(())))?;
+            ensure!(started.output().contains("FUNCTION ") && started.output().len() < 600, "{}", started.output());
+        } else {
+            shown += &project.run(block)?;
+        }
+    }
+    ensure!(fs::read_dir(&project.dir)?.count() == 2, "the file server also serves the state");
+    project.run("mkdir src; cd src; slimfaas status")?;
+    for expected in ["Hello from SlimFaas", "Last cold start", "202 Accepted", "resumed"] {
+        ensure!(shown.contains(expected), "{expected} is not in {shown}");
+    }
+    Ok(())
+}
+
+/// Runs the README's `curl` commands against the repository's manifest, on free ports.
+#[test]
+fn the_readme_works_as_written() -> Result<()> {
+    let Ok(_found) = tools::find("curl").inspect_err(|error| skip_or_fail("applications", "the README", error)) else {
+        return Ok(());
+    };
+    let read = |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(name));
+    let gateway = Gateway::local_manifest(&read("slimfaas.local.yaml")?, &[])?;
+    let readme = read("README.md")?.replace("30021", &gateway.address.port().to_string());
+    let run =
+        |line| Ok(String::from_utf8(Command::new("sh").args(["-c", line]).env("no_proxy", "*").output()?.stdout)?);
+    let shown = readme.lines().filter(|line| line.starts_with("curl ")).map(run).collect::<Result<Vec<_>>>()?;
+    let hello = |name: &str| format!("Hello guillaume from {name}-0");
+    let expected = [hello("fibonacci1"), hello("fibonacci1"), String::new(), hello("fibonacci3")];
+    ensure!(
+        shown.len() == 5 && shown.iter().map(|it| it.trim()).take(4).eq(&expected) && shown[4].contains("NumberReady"),
+        "{shown:?}"
+    );
+    Ok(())
+}

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: the binaries of the images, built with profile-guided optimization (PGO). An instrumented
+//! `cargo xtask dist`: the binaries of releases and benchmarks, built with profile-guided optimization (PGO). An instrumented
 //! gateway records the profile under the load of the benchmarks.
 
 use std::path::{Path, PathBuf};

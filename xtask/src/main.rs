@@ -1,4 +1,4 @@
-//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `bench` and `sim` are separate
+//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `release`, `bench` and `sim` are separate
 //! binaries, which cargo builds when they are first run.
 #![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
 
@@ -53,6 +53,9 @@ enum XtaskCommand {
     /// Build the container images without Docker
     #[command(disable_help_flag = true)]
     Image(ForwardedArguments),
+    /// Build archives, images, charts, install manifests, an SBOM and checksums
+    #[command(disable_help_flag = true)]
+    Release(ForwardedArguments),
 }
 
 /// Arguments of another binary; `--help` lists them.
@@ -76,6 +79,7 @@ fn main() -> ExitCode {
 /// Runs a command. Returns `Ok(false)` if it ran and reported a failure.
 fn run(command: XtaskCommand) -> Result<bool> {
     let package = |name| cargo(&["run", "--quiet", "--package", name, "--"]);
+    let cluster = |action| cargo(&["run", "--quiet", "--package", "slimfaas-test-cluster", "--", action]);
     match command {
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
@@ -86,10 +90,7 @@ fn run(command: XtaskCommand) -> Result<bool> {
         XtaskCommand::Sim(arguments) => arguments.run(test::simulation()),
         XtaskCommand::Bench(arguments) => arguments.run(package("slimfaas-bench")),
         XtaskCommand::Cluster(arguments) => arguments.run(package("slimfaas-test-cluster")),
-        XtaskCommand::Image(arguments) => {
-            let mut command = package("slimfaas-test-cluster");
-            command.arg("image");
-            arguments.run(command)
-        }
+        XtaskCommand::Image(arguments) => arguments.run(cluster("image")),
+        XtaskCommand::Release(arguments) => arguments.run(cluster("release")),
     }
 }

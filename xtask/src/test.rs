@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use xtask::binaries::all_binaries;
-use xtask::cargo::{BINARY, cargo, repository, target_dir};
+use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
 use xtask::packages::{self, path_variable};
 use xtask::{dist, interrupts, tools};
 
@@ -100,6 +100,7 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     let runner = SuiteRunner::new()?;
     source_checks(steps);
     steps.run("dependencies", |step| deny(step, &["bans", "licenses", "sources"]));
+    steps.run("book, links and workflows", book_and_workflows);
     let completed = std::thread::scope(|scope| {
         let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
         steps.run("build and lints", |step| step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE)))?;
@@ -136,6 +137,16 @@ fn documentation(step: &Step) -> Result<()> {
     // A separate directory, because Cargo's lock on the shared one would block the suites.
     docs.arg("--target-dir").arg(target_dir().join("rustdoc"));
     step.check(docs.env("RUSTDOCFLAGS", "--deny warnings"))
+}
+
+fn book_and_workflows(step: &Step) -> Result<()> {
+    let tool = |name| tools::prebuilt(name).map(|binary| in_repository(&binary));
+    let files = tidy::tracked_files(&repository())?;
+    step.check(tool("mdbook")?.args(["build", "docs", "--dest-dir"]).arg(target_dir().join("book")))?;
+    // Files in `src` are parts of generated pages.
+    let pages = files.iter().filter(|file| file.ends_with(".md") && !file.contains("/src/"));
+    step.check(tool("lychee")?.args(["--offline", "--include-fragments", "--no-progress"]).args(pages))?;
+    step.check(tool("actionlint")?.args(files.iter().filter(|file| file.starts_with(".github/workflows/"))))
 }
 
 fn soak(steps: &Steps, targets: &Targets) -> Result<()> {

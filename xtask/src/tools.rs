@@ -33,6 +33,7 @@ const GO_TOOLS: &[(&str, &str, &str)] = &[
 /// Binaries that the crash, hostile, dashboard and kafka suites run, each with its Debian package.
 const BINARIES: &[(&str, &str)] = &[
     ("chromium", "chromium"),
+    ("curl", "curl"),
     ("ip", "iproute2"),
     ("java", "default-jre-headless"),
     ("mvn", "maven"),

@@ -87,11 +87,20 @@ pub(crate) fn build_for_tests() -> Result<(Vec<PathBuf>, Option<String>)> {
     Ok((build(&names, Build::Release)?, no_agent))
 }
 
-/// Builds images; returns their archives.
+/// Builds images with the tag `dev`; returns their archives.
 pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>> {
-    let images = target_dir().join("images");
-    fs::create_dir_all(&images).with_context(|| format!("cannot create {}", images.display()))?;
-    let scratch = tempfile::tempdir_in(&images)?;
+    build_into(names, profile, &target_dir().join("images"), |name| format!("{name}:dev"))
+}
+
+/// Builds images in the directory `images`. `reference` adds the registry and the tag to a name.
+pub(crate) fn build_into(
+    names: &[ImageName],
+    profile: Build,
+    images: &Path,
+    reference: impl Fn(&str) -> String,
+) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(images).with_context(|| format!("cannot create {}", images.display()))?;
+    let scratch = tempfile::tempdir_in(images)?;
     let scratch = scratch.path();
     let needs_gateway = names.iter().any(|name| [ImageName::Gateway, ImageName::Example].contains(name));
     let gateway = needs_gateway.then(|| gateway_binary(profile)).transpose()?;
@@ -127,7 +136,7 @@ pub(crate) fn build(names: &[ImageName], profile: Build) -> Result<Vec<PathBuf>>
         }
         let own = pack_layer(scratch, &root)?;
         let layers: Vec<&str> = base.iter().filter(|_| *name != ImageName::Pause).chain([&own]).map(|s| &**s).collect();
-        archives.push(write_image(*name, scratch, &layers, &images)?);
+        archives.push(write_image(*name, &reference(name.name()), scratch, &layers, images)?);
     }
     Ok(archives)
 }
@@ -175,7 +184,7 @@ fn copy(from: &Path, to: &Path, mode: u32) -> Result<()> {
 }
 
 /// Copies a binary without debug information, which is two thirds of it.
-fn strip(binary: Option<&PathBuf>, to: &Path) -> Result<()> {
+pub(crate) fn strip(binary: Option<&PathBuf>, to: &Path) -> Result<()> {
     let binary = binary.context("the binary was not built")?;
     run(Command::new("strip").args(["--strip-debug", "-o"]).arg(to).arg(binary))
 }
@@ -198,7 +207,7 @@ fn pack_layer(scratch: &Path, root: &Path) -> Result<String> {
     Ok(digest)
 }
 
-fn pack(dir: &Path, files: &[&str], archive: &Path) -> Result<()> {
+pub(crate) fn pack(dir: &Path, files: &[&str], archive: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--format=ustar", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mtime=@0"]);
     run(tar.arg("--file").arg(archive).arg("--directory").arg(dir).args(files))
@@ -210,14 +219,13 @@ fn sha256(file: &Path) -> Result<String> {
 }
 
 /// Writes an image's archive to the directory `images`.
-fn write_image(name: ImageName, scratch: &Path, layers: &[&str], images: &Path) -> Result<PathBuf> {
+fn write_image(name: ImageName, reference: &str, scratch: &Path, layers: &[&str], images: &Path) -> Result<PathBuf> {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
     let (entrypoint, command, user) = name.process();
-    let reference = format!("{}:dev", name.name());
     let config = json!({
         "architecture": architecture,
         "os": "linux",
@@ -276,7 +284,8 @@ mod tests {
             fs::create_dir(&root).expect("a new directory");
             compile_pause(&root.join("pause")).expect("it compiles");
             let layer = pack_layer(scratch.path(), &root).expect("a layer");
-            let image = write_image(ImageName::Pause, scratch.path(), &[&layer], scratch.path()).expect("an image");
+            let image =
+                write_image(ImageName::Pause, PAUSE, scratch.path(), &[&layer], scratch.path()).expect("an image");
             fs::read(image).expect("an archive")
         };
         assert!(build() == build());

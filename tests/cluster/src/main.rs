@@ -16,6 +16,7 @@ mod lifecycle;
 mod network;
 mod node;
 mod processes;
+mod release;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -83,6 +84,8 @@ enum ClusterCommand {
         /// Build only these
         names: Vec<ImageName>,
     },
+    /// Build the files of a release; the same as `cargo xtask release`
+    Release(release::ReleaseOptions),
     /// Compare the gateway with an alternative, which is built on first use; takes about 20 minutes
     Compare { comparison: ClusterComparison },
     /// Run a test command with a cluster
@@ -138,8 +141,9 @@ fn run(action: ClusterCommand) -> Result<bool> {
         ClusterCommand::Start { name } => processes::restart(&dir, &name)?,
         ClusterCommand::Image { names } => {
             let names = if names.is_empty() { ValueEnum::value_variants() } else { &*names };
-            image::build(names, Build::Dist)?;
+            image::build(names, Build::Release)?;
         }
+        ClusterCommand::Release(options) => release::build(&options)?,
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
         ClusterCommand::RunTests { soak, command } => {
             let mut tests = Command::new(&command[0]);

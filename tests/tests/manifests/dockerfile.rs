@@ -19,7 +19,7 @@ fn uses_existing_packages_binaries_and_outputs() -> Result<()> {
 #[test]
 fn planted_mistakes_are_found() -> Result<()> {
     let packages = packages()?;
-    for prefix in ["--package ", "--profile ", "xtask ", "xtask dist ", "--from=", "/source/target/", "[\"/usr/bin/"] {
+    for prefix in ["--package ", "--profile ", "xtask ", "--bin ", "--from=", "/source/target/", "[\"/usr/bin/"] {
         let broken = DOCKERFILE.replace(prefix, &format!("{prefix}wrong-"));
         ensure!(check(&broken, &packages).is_err(), "a wrong name after {prefix:?} is accepted");
     }
@@ -80,7 +80,6 @@ fn outputs(arguments: &[&str], packages: &[Value]) -> Result<Vec<String>> {
             ensure!(path.split('/').all(|name| source.contains(&format!("\"{name}\""))), "xtask builds no {path}");
             return Ok(vec![path.to_owned()]);
         }
-        ["xtask", "dist", names @ ..] => ("dist", names.to_vec(), packages.iter().flat_map(binaries).collect()),
         ["build", ..] => {
             let name = option("--package").context("--package is missing")?;
             let package = packages.iter().find(|package| package["name"] == name).context("no such package")?;
@@ -92,7 +91,10 @@ fn outputs(arguments: &[&str], packages: &[Value]) -> Result<Vec<String>> {
         }
         _ => bail!("this test does not know this cargo command"),
     };
-    ensure!(read("Cargo.toml")?.contains(&format!("[profile.{profile}]")), "no profile {profile}");
+    ensure!(
+        profile == "release" || read("Cargo.toml")?.contains(&format!("[profile.{profile}]")),
+        "no profile {profile}"
+    );
     ensure!(wanted.iter().all(|name| available.contains(name)), "expected binaries {wanted:?} among {available:?}");
     Ok(wanted.iter().map(|name| format!("{profile}/{name}")).collect())
 }

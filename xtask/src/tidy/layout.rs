@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::Finding;
 
 const MAP: &str = "ARCHITECTURE.md";
+const BOOK: &str = "docs/SUMMARY.md";
 const DOCUMENTS: &[&str] = &["README.md", MAP, "CHANGELOG.md"];
 
 /// Checks `files`, which maps paths to contents.
@@ -20,6 +21,11 @@ pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>)
         if *file == MAP || file.starts_with("docs/internals/") {
             let stale = text.split('`').skip(1).step_by(2).filter(|span| is_path(span) && !exists(&format!("/{span}")));
             findings.extend(stale.map(|path| Finding::of(file, format!("names `{path}`, which does not exist"))));
+        }
+        if let Some(page) = file.strip_prefix("docs/").filter(|page| page.ends_with(".md") && *file != BOOK)
+            && files.get(BOOK).is_some_and(|book| !book.contains(&format!("({page})")))
+        {
+            findings.push(Finding::of(BOOK, format!("does not list {page}")));
         }
         if let Some(part) = part_of_map(file)
             && files.get(MAP).is_some_and(|map| !map.contains(&format!("`{part}`")))

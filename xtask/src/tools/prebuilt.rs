@@ -11,6 +11,7 @@ use crate::terminal::progress;
 
 /// The name of each tool, its package, and its binary in that package.
 pub(super) const TOOLS: &[(&str, &str, &str)] = &[
+    ("actionlint", "actionlint=1.7.12", "actionlint"),
     ("cargo-deny", "cargo-deny=0.19.0", "cargo-deny"),
     ("cargo-nextest", "cargo-nextest=0.9.132", "cargo-nextest"),
     ("helm", "kubernetes-helm=4.2.0", "helm"),
@@ -21,8 +22,11 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
     ("kube-scheduler", "kubernetes-server=1.34.3", "kube-scheduler"),
     ("kubectl", "kubernetes-client=1.34.3", "kubectl"),
     ("kubelet", "kubernetes-node=1.34.3", "kubelet"),
+    ("lychee", "lychee=0.23.0", "lychee"),
+    ("mdbook", "mdbook=0.5.2", "mdbook"),
     ("postgres", "postgresql=18.6", "postgres"),
     ("redis-server", "redis-server=8.8.0", "redis-server"),
+    ("syft", "syft=1.44.0", "syft"),
     ("traefik", "traefik=3.7.1", "traefik"),
 ];
 

@@ -1,0 +1,16 @@
+name: Soak
+on:
+  schedule:
+    - cron: "17 2 * * 6"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  # Begins with the security advisories of all dependencies.
+  soak:
+    runs-on: [self-hosted, linux]
+    timeout-minutes: 1440
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask tools
+      - run: cargo xtask test --soak

@@ -142,8 +142,10 @@ fn every_kustomization_builds() -> Result<()> {
     assert_eq!(names, expected.collect());
     for (name, objects) in everything(&renderer)? {
         for object in &objects {
-            let is_cluster_wide =
-                matches!(object["kind"].as_str(), Some("ClusterRole" | "ClusterRoleBinding" | "Namespace"));
+            let is_cluster_wide = matches!(
+                object["kind"].as_str(),
+                Some("ClusterRole" | "ClusterRoleBinding" | "Namespace" | "PriorityClass")
+            );
             let has_namespace = object["metadata"]["namespace"].is_string();
             ensure!(has_namespace != is_cluster_wide, "{} of {name} has no namespace", identity(object));
         }

@@ -99,6 +99,10 @@ fn answers_and_follows_edits(tool: &str, file: &str, source: &str, command: &str
     };
     let project = Project::new()?;
     fs::write(project.dir.join(file), source)?;
+    if tool == "go" {
+        // A new user's first build compiles the standard library, which can outlast the wake timeout on a busy machine.
+        project.run("go build -o /dev/null main.go")?;
+    }
     let (gateway, address) = project.serve(&format!("-- {command}"))?;
     let text = || {
         let answer = call(address, "/function/app/")?;

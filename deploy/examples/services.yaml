@@ -31,6 +31,8 @@ spec:
       annotations:
         SlimFaas/Function: "true"
         SlimFaas/WakeOnService: "true"
+        # redis-py gives up after 5 s, and a start can take longer. PostgreSQL's client waits.
+        SlimFaas/DependsOn: redis
     spec:
       containers:
         - name: django

@@ -572,6 +572,20 @@ fn permissions_are_exactly_these() -> Result<()> {
 }
 
 #[test]
+fn a_slow_start_restarts_neither_gateways_nor_agents() -> Result<()> {
+    let Some(renderer) = renderer("a_slow_start_restarts_neither_gateways_nor_agents") else { return Ok(()) };
+    for (objects, workload) in [
+        (base(&renderer)?, "StatefulSet/default/slimfaas"),
+        (objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?, "DaemonSet/slimfaas-system/slimfaas-agent"),
+    ] {
+        let probe = &containers(find(&objects, workload)?).next().context("a container")?["startupProbe"];
+        let seconds = probe["periodSeconds"].as_u64().zip(probe["failureThreshold"].as_u64());
+        ensure!(seconds.is_some_and(|(period, failures)| period * failures >= 600), "{workload}: {probe}");
+    }
+    Ok(())
+}
+
+#[test]
 fn pods_of_this_repository_need_no_privilege() -> Result<()> {
     let Some(renderer) = renderer("pods_of_this_repository_need_no_privilege") else { return Ok(()) };
     for (name, objects) in everything(&renderer)? {

@@ -117,6 +117,12 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 1
+          # Opening a large store after a crash can outlast the liveness probe.
+          startupProbe:
+            httpGet: {path: /health, port: http}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
           livenessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 10

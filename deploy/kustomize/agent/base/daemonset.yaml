@@ -37,6 +37,12 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: status}
             periodSeconds: 2
+          # On a busy node, the kernel's verification of the eBPF programs can outlast the liveness probe.
+          startupProbe:
+            httpGet: {path: /health, port: status}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
           livenessProbe:
             httpGet: {path: /health, port: status}
             periodSeconds: 10

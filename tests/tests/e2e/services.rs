@@ -2,6 +2,7 @@
 
 mod application;
 mod cycles;
+mod failures;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Functions sleep and wake under calls that aim at the switch, while kube-proxy is paused at random.
 //!
 //! Callers in pods use new connections, kept ones and gRPC, and must lose no call. No agent sees the callers of a
-//! NodePort, so their calls are only reported, for pods with and without a `preStop` hook.
+//! NodePort, and Traefik chooses pods by itself, so these calls are only reported, with and without a `preStop` hook.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,6 +21,7 @@ use super::super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::super::fixture::Fixture;
 use super::super::functions::{FUNCTION, Workload};
 use super::super::pods::PodInfo;
+use super::super::tenants::deploy_traefik;
 use super::{IDLE, WAKE, deploy, deploy_callers, enter, install, metric, wait_state};
 
 /// Environment variables with the number of cycles, the process IDs of kube-proxy, and the seed.
@@ -32,6 +33,7 @@ const CYCLES_DEFAULT: u32 = 40;
 struct CycleRun<'a> {
     fixture: &'a Fixture,
     callers: Vec<PodInfo>,
+    ingress: SocketAddr,
     is_over: AtomicBool,
     /// The number of calls of each kind, and the errors of the lost ones.
     calls: Mutex<BTreeMap<&'static str, (u64, Vec<String>)>>,
@@ -48,7 +50,15 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
         return Ok(());
     }
     let (is_over, calls, seed) = (AtomicBool::new(false), Mutex::default(), Random::from_environment(SEED)?.seed);
-    let run = &CycleRun { fixture: &fixture, callers: deploy_callers(&fixture)?, is_over, calls };
+    let callers = deploy_callers(&fixture)?;
+    deploy_traefik(&fixture, &callers[0].node)?;
+    // Its idle connections would keep the functions awake.
+    let path = "/spec/template/spec/containers/0/args/-";
+    let patch = json!([{"op": "add", "path": path, "value": "--serverstransport.maxidleconnsperhost=-1"}]);
+    fixture.kubectl(&["patch", "deployment/traefik", "--type=json", &format!("--patch={patch}")])?;
+    fixture.kubectl(&["rollout", "status", "deployment/traefik", "--timeout=5m"])?;
+    let run =
+        &CycleRun { fixture: &fixture, callers, ingress: fixture.service_address("traefik", 5000)?, is_over, calls };
     let functions = (0..(cycles / 8).clamp(12, 36)).map(|number| run.deploy(number)).collect::<Result<Vec<_>>>()?;
     for function in &functions {
         wait_state(&fixture, &run.callers[0], &function.name, "Held")?;
@@ -81,8 +91,7 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
             lost.first()
         ));
     }
-    let lost: Vec<_> =
-        calls.iter().filter(|(kind, _)| !kind.starts_with("NodePort")).flat_map(|(_, it)| &it.1).collect();
+    let lost: Vec<_> = calls.iter().filter(|(kind, _)| !kind.ends_with("preStop")).flat_map(|(_, it)| &it.1).collect();
     ensure!(lost.is_empty(), "{lost:#?}\n{}", fixture.logs());
     outcome.with_context(|| fixture.logs())
 }
@@ -109,6 +118,12 @@ impl CycleRun<'_> {
             ..Workload::default()
         };
         let service = deploy(self.fixture, &workload, json!({"type": "NodePort"}))?;
+        let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+        let rule = json!({"host": name, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
+        let (metadata, spec) = (json!({"name": name}), json!({"rules": [rule]}));
+        let ingress =
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": spec});
+        self.fixture.apply(&ingress.to_string())?;
         let port = self.fixture.get("service", &name)?["spec"]["ports"][0]["nodePort"].clone();
         let node = self.fixture.cluster.nodes()?["items"][1]["status"]["addresses"][0]["address"].clone();
         let node_port = format!("{}:{port}", node.as_str().context("a node has an address")?).parse()?;
@@ -134,8 +149,10 @@ impl CycleRun<'_> {
     fn call(&self, function: &CyclingFunction, mut random: Random) -> Result<()> {
         let mut actors = self.callers.iter().map(|pod| enter(self.fixture, pod)).collect::<Result<Vec<_>>>()?;
         let (address, mut burst) = (function.service, 0);
+        let from_outside = |address| call_from_outside(address, &function.name);
         // The first call follows the creation of the Service, which proxies must learn first.
         wait("the Service works", TIMEOUT, || {
+            from_outside(self.ingress)?;
             actors.iter_mut().try_for_each(|it| it.send(&format!("post {address} 1")).map(drop)).map(Some)
         })?;
         while !self.is_over.load(Ordering::Relaxed) {
@@ -143,9 +160,11 @@ impl CycleRun<'_> {
             burst = if burst == 0 && random.below(4) == 0 { 24 } else { burst.max(1) - 1 };
             std::thread::sleep(if burst > 0 { Duration::from_millis(500) } else { random.millis(4500, 9000) });
             let actor = &mut actors[random.below(2)];
-            let (kind, result) = match random.below(5) {
-                0 if function.has_pre_stop => ("NodePort with preStop", call_from_outside(function.node_port)),
-                0 => ("NodePort without preStop", call_from_outside(function.node_port)),
+            let (kind, result) = match random.below(6) {
+                0 if function.has_pre_stop => ("NodePort with preStop", from_outside(function.node_port)),
+                0 => ("NodePort without preStop", from_outside(function.node_port)),
+                5 if function.has_pre_stop => ("Traefik with preStop", from_outside(self.ingress)),
+                5 => ("Traefik without preStop", from_outside(self.ingress)),
                 1 => ("kept connection", actor.send(&format!("post {address} 3")).map(drop)),
                 2 | 3 if function.is_grpc => ("gRPC", actor.send(&format!("grpc {address}")).map(drop)),
                 _ => ("new connection", actor.send(&format!("post {address} 1")).map(drop)),
@@ -159,10 +178,10 @@ impl CycleRun<'_> {
     }
 }
 
-fn call_from_outside(address: SocketAddr) -> Result<()> {
+fn call_from_outside(address: SocketAddr, host: &str) -> Result<()> {
     let mut connection = Connection::open_within(address, Duration::from_secs(5))?;
     connection.stream().set_read_timeout(Some(TIMEOUT))?;
-    connection.send("POST /echo HTTP/1.1\r\nhost: function\r\ncontent-length: 1\r\n\r\nx")?;
+    connection.send(format!("POST /echo HTTP/1.1\r\nhost: {host}\r\ncontent-length: 1\r\n\r\nx"))?;
     let status = connection.answer()?.status;
     ensure!(status == 200, "status {status}");
     Ok(())

@@ -2,6 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "benchmarks use the environment, the clock and sockets directly")]
 #![expect(dead_code, reason = "the e2e suite uses more of the shared modules")]
 
+#[path = "../tests/kernel/actor.rs"]
+mod actor;
 #[path = "../tests/e2e/agents.rs"]
 mod agents;
 #[path = "../tests/e2e/autoscalers.rs"]
@@ -14,6 +16,8 @@ mod fixture;
 mod freezable;
 #[path = "../tests/e2e/functions.rs"]
 mod functions;
+#[path = "../tests/e2e/pods.rs"]
+mod pods;
 
 #[path = "cluster/applications.rs"]
 mod applications;

@@ -1,120 +1,163 @@
 //! Compares the throughput of an awake function's Service with the same Service on a cluster without SlimFaas.
 //! `docs/services.md` has the results.
 //!
-//! A shared machine's speed drifts by tens of percent between installations. So each sample is divided by one of a
-//! control that follows it at once: the same load and function on the loopback interface, outside of the cluster's cgroup.
+//! A shared machine's speed drifts by tens of percent within seconds. So the load takes turns on one CPU with a control:
+//! the same programs behind another Service, but outside of the cluster's cgroup, where no eBPF program runs for them.
+//! The same measurement without SlimFaas gives the difference that remains between the two.
 
-use std::process::Command;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use slimfaas_tests::gateway::start_example;
 use slimfaas_tests::manifests::Renderer;
-use slimfaas_tests::{report, tools};
+use slimfaas_tests::process::{Scratch, Server};
+use slimfaas_tests::{http1, report, tools};
 
+use super::agents::{Agents, cluster_cgroup};
 use super::cluster::{ClusterAccess, TIMEOUT, wait};
 use super::fixture::Fixture;
-use super::functions::{FUNCTION, Workload, with_host_directories};
+use super::functions::{FUNCTION, Workload};
+use super::pods::{PodInfo, pod_processes};
 
 /// Number of times that the agents and the gateway are installed and removed. The pods stay the same.
-const ROUNDS: usize = 5;
-/// Measurements of one second for each load in each half of a round.
-const SAMPLES: usize = 6;
+const ROUNDS: usize = 3;
+/// Samples of each load in each half of a round.
+const SAMPLES: usize = 5;
+/// Turns in a sample, and the duration of one.
+const TURNS: usize = 100;
+const TURN: Duration = Duration::from_millis(40);
+/// The CPU of clients and servers. On one CPU, any added work lowers the throughput.
+const CPU: &str = "0";
 /// Names of the loads, with their options of wrk.
 const LOADS: [(&str, &[&str]); 2] =
     [("kept connections", &[]), ("a connection per request", &["--header=connection: close"])];
 
+/// The client's pod, and the Services that it calls.
+struct ServiceBench {
+    cgroup: PathBuf,
+    network: PathBuf,
+    function: SocketAddr,
+    control: SocketAddr,
+}
+
 pub(super) fn compare() -> Result<()> {
+    let Some(cluster) = cluster_cgroup("throughput") else { return Ok(()) };
     let Some(fixture) = Fixture::empty("throughput", ClusterAccess::Exclusive)? else { return Ok(()) };
-    deploy(&fixture)?;
-    let url = format!("http://{}/health", fixture.service_address("web", 80)?);
-    let (control, _scratch) = start_example("control")?;
-    let control_url = format!("http://{}/health", control.address);
-    let measure = |fixture: &Fixture, url: &str| measure(fixture, url, &control_url);
-    let mut rounds = Vec::new();
-    let mut before = measure(&fixture, &url)?;
+    let web = deploy(&fixture, "web", &[FUNCTION, ("SlimFaas/WakeOnService", "true")], 8080)?;
+    let (plain, client) = (deploy(&fixture, "plain", &[], 8081)?, deploy(&fixture, "client", &[], 8080)?);
+    for (_, id) in pod_processes(&web.cgroup(&cluster)?) {
+        ensure!(Command::new("taskset").args(["-apc", CPU, &id.to_string()]).output()?.status.success());
+    }
+    let (cgroup, network) = client.container(&cluster)?;
+    let (function, control) = (fixture.service_address("web", 80)?, fixture.service_address("plain", 80)?);
+    let (bench, scratch) = (ServiceBench { cgroup, network, function, control }, Scratch::new("control")?);
+    let mut server = Command::new("nsenter");
+    server.arg(format!("--net={}", plain.container(&cluster)?.1.display())).args(["taskset", "-c", CPU]);
+    server.arg(tools::gateway_binary()?).args(["example-function", "--port=8081"]);
+    let _server = Server::start("control", &mut server, plain.at(8081), scratch.path())?;
+    for address in [function, control] {
+        wait("the Service works", TIMEOUT, || http1::get(address, "/health").map(Some))?;
+    }
+
+    let (mut with, mut without) = (<[Vec<f64>; 2]>::default(), <[Vec<f64>; 2]>::default());
     for round in 1..=ROUNDS {
-        let Some(agents) = super::agents::Agents::install("throughput", ClusterAccess::Held, &[])? else {
-            return Ok(());
-        };
+        bench.measure(&mut without)?;
+        let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else { return Ok(()) };
         let chart = Renderer::find()?;
         chart.install(&fixture.namespace, &["image.tag=dev,image.pullPolicy=Never,services.enabled=true"])?;
         agents.wait_ready()?;
+        let gateway = fixture.service_address("slimfaas", 5000)?;
         wait("the agents count the connections of a Service in standby", TIMEOUT, || {
-            wrk(Some(&fixture), &url, &[])?;
-            let status = format!("http://{}/status-function/web", fixture.service_address("slimfaas", 5000)?);
-            let status = fixture.kubectl(&["exec", "client", "--", "curl", "--silent", &status])?;
+            bench.sample(&[])?;
+            let status = http1::get(client.at(8080), format!("/call?url=http://{gateway}/status-function/web"))?.text();
             ensure!(status.contains(r#""State":"Direct""#) && status.contains("/client"), "{status}");
             Ok(Some(()))
         })?;
-        let with = measure(&fixture, &url)?;
+        bench.measure(&mut with)?;
         chart.uninstall(&fixture.namespace)?;
-        drop(agents);
-        let after = measure(&fixture, &url)?;
-        // The mean of both neighbours cancels a drift of the machine.
-        let without = [0, 1].map(|load| f64::midpoint(before[load], after[load]));
-        report::line(format_args!("round {round} of {ROUNDS}: {with:.3?} with SlimFaas, {after:.3?} without"));
-        rounds.push((with, without));
-        before = after;
+        report::line(format_args!("round {round} of {ROUNDS}"));
     }
-    report::line("| load | Service ÷ control, without SlimFaas | with | ratio: median | mean ± standard error |");
+    report::line("| load | function ÷ control, without SlimFaas | with | ratio ± standard error |");
     for (load, (name, _)) in LOADS.iter().enumerate() {
-        let with = median(rounds.iter().map(|(with, _)| with[load]).collect());
-        let without = median(rounds.iter().map(|(_, without)| without[load]).collect());
-        let ratios: Vec<f64> = rounds.iter().map(|(with, without)| with[load] / without[load]).collect();
-        let count = ratios.len() as f64;
-        let mean = ratios.iter().sum::<f64>() / count;
-        let error = (ratios.iter().map(|ratio| (ratio - mean).powi(2)).sum::<f64>() / (count - 1.0) / count).sqrt();
-        let ratio = median(ratios);
-        report::line(format_args!("| {name} | {without:.3} | {with:.3} | {ratio:.3} | {mean:.3} ± {error:.3} |"));
+        let ((with, of_with), (without, of_without)) = (mean(&with[load]), mean(&without[load]));
+        let (ratio, error) = (with / without, (of_with / with).hypot(of_without / without));
+        report::line(format_args!("| {name} | {without:.3} | {with:.3} | {ratio:.3} ± {:.3} |", ratio * error));
     }
     Ok(())
 }
 
-fn deploy(fixture: &Fixture) -> Result<()> {
-    let annotations = &[FUNCTION, ("SlimFaas/WakeOnService", "true")];
-    let web = Workload { name: "web", replicas: 1, annotations, cpu_request: 500, ..Workload::default() };
-    let ports = json!([{"port": 80, "targetPort": 8080}]);
-    let spec = json!({"selector": {"app": "web"}, "ports": ports});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
-    fixture.apply(&format!("{}{service}", web.yaml()))?;
-    let client =
-        json!({"name": "client", "command": ["sleep", "infinity"], "resources": {"requests": {"cpu": "500m"}}});
-    let mut client = with_host_directories(client, &tools::find("wrk")?, &[])?;
-    client["terminationGracePeriodSeconds"] = 0.into();
-    fixture.apply(
-        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"}, "spec": client}).to_string(),
-    )?;
-    fixture.kubectl(&["wait", "--for=condition=Available", "deployment/web", "--timeout=120s"])?;
-    fixture.kubectl(&["wait", "--for=condition=Ready", "pod/client", "--timeout=120s"]).map(drop)
+/// Deploys the example with a Service of its name that leads to `port`, and returns its pod.
+fn deploy(fixture: &Fixture, name: &str, annotations: &[(&str, &str)], port: u16) -> Result<PodInfo> {
+    // Probes would take CPU time from one side only.
+    let workload =
+        Workload { name, replicas: 1, annotations, cpu_request: 500, probe_period: None, ..Workload::default() };
+    let spec = json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": port}]});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+    fixture.apply(&format!("{}{service}", workload.yaml()))?;
+    wait("the pod is ready", TIMEOUT, || {
+        Ok(fixture.list("pods", &format!("app={name}"))?.iter().filter_map(PodInfo::of).find(|pod| pod.ready))
+    })
 }
 
-/// Returns the median throughput of each load, relative to the control.
-fn measure(fixture: &Fixture, url: &str, control: &str) -> Result<[f64; 2]> {
-    // Lets the control plane finish with the installation.
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..SAMPLES {
-        for (samples, (_, options)) in samples.iter_mut().zip(LOADS) {
-            samples.push(wrk(Some(fixture), url, options)? / wrk(None, control, options)?);
+impl ServiceBench {
+    /// Adds samples of each load.
+    fn measure(&self, samples: &mut [Vec<f64>; 2]) -> Result<()> {
+        // Lets the control plane finish with the installation.
+        std::thread::sleep(Duration::from_secs(3));
+        for _ in 0..SAMPLES {
+            for (samples, (_, options)) in samples.iter_mut().zip(LOADS) {
+                samples.push(self.sample(options)?);
+            }
         }
+        Ok(())
     }
-    Ok(samples.map(median))
+
+    /// Returns the function's requests per second, relative to the control.
+    fn sample(&self, options: &[&str]) -> Result<f64> {
+        let join = format!("echo $$ > {}/cgroup.procs", self.cgroup.display());
+        let clients = [self.wrk(&join, self.function, options)?, self.wrk(":", self.control, options)?];
+        let mut times = [Duration::ZERO; 2];
+        // In the order ABBA, which cancels a steady drift.
+        for side in (1..=TURNS).map(|turn| turn / 2 % 2) {
+            let began = Instant::now();
+            kill_process(Pid::from_child(&clients[side]), Signal::CONT)?;
+            std::thread::sleep(TURN);
+            kill_process(Pid::from_child(&clients[side]), Signal::STOP)?;
+            times[side] += began.elapsed();
+        }
+        let [function, control] = clients.map(requests);
+        Ok(function? / times[0].as_secs_f64() / (control? / times[1].as_secs_f64()))
+    }
+
+    /// Starts a client in the pod's network namespace after the shell command `before`, and stops it until its turn.
+    fn wrk(&self, before: &str, address: SocketAddr, options: &[&str]) -> Result<Child> {
+        let mut command = Command::new("sh");
+        command.args(["-ec", &format!("{before}; kill -STOP $$; exec \"$@\""), "sh", "taskset", "-c", CPU, "nsenter"]);
+        command.arg(format!("--net={}", self.network.display()));
+        // Just longer than all turns: after SIGINT, wrk stops its load but may not exit before this time.
+        command.args(["wrk", "--threads=1", "--connections=16", "--duration=5s"]).args(options);
+        let child = command.arg(format!("http://{address}/health")).stdout(Stdio::piped()).spawn()?;
+        let stat = format!("/proc/{}/stat", child.id());
+        wait("the client has stopped", TIMEOUT, || Ok(std::fs::read_to_string(&stat)?.contains(") T ").then_some(())))?;
+        Ok(child)
+    }
 }
 
-/// Returns the requests per second of a load from the client's pod, or without a fixture from this process.
-fn wrk(fixture: Option<&Fixture>, url: &str, options: &[&str]) -> Result<f64> {
-    let arguments = [&["--threads=1", "--connections=16", "--duration=1s", url], options].concat();
-    let output = match fixture {
-        Some(fixture) => fixture.kubectl(&[&["exec", "client", "--", "wrk"], &*arguments].concat())?,
-        None => String::from_utf8(Command::new("wrk").args(arguments).output()?.stdout)?,
-    };
+/// Ends a client, and returns the number of its requests.
+fn requests(client: Child) -> Result<f64> {
+    [Signal::INT, Signal::CONT].into_iter().try_for_each(|signal| kill_process(Pid::from_child(&client), signal))?;
+    let output = String::from_utf8(client.wait_with_output()?.stdout)?;
     ensure!(!output.contains("Non-2xx"), "{output}");
-    let rate = output.lines().find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse().ok());
-    rate.context(output)
+    output.lines().find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok()).context(output)
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
+/// Returns the mean and its standard error.
+fn mean(values: &[f64]) -> (f64, f64) {
+    let count = values.len() as f64;
+    let mean = values.iter().sum::<f64>() / count;
+    (mean, (values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0) / count).sqrt())
 }

@@ -149,7 +149,7 @@ fn run(action: ClusterCommand) -> Result<bool> {
             let mut tests = Command::new(&command[0]);
             tests.args(&command[1..]);
             let addons = if soak { Addons::MetricsServerAndKeda } else { Addons::None };
-            return run_with_cluster(&dir, tests, Build::Release, addons);
+            return run_with_cluster(&dir, tests, Build::Release, addons, TEST_NODES);
         }
     }
     Ok(true)
@@ -231,19 +231,21 @@ fn compare(dir: &ClusterDir, comparison: ClusterComparison) -> Result<bool> {
         ClusterComparison::Hpa => ("test --bench cluster -- hpa", Build::Dist, Addons::MetricsServer),
         ClusterComparison::ColdStarts => ("test --bench cluster -- cold-starts", Build::Release, Addons::None),
         ClusterComparison::Services => {
-            packages::install("the benchmark needs them", || packages::missing(&[("wrk", "wrk"), ("curl", "curl")]))?;
+            packages::install("the benchmark needs it", || packages::missing(&[("wrk", "wrk")]))?;
             ("test --bench cluster -- services", Build::Release, Addons::None)
         }
         ClusterComparison::Keda => ("test --test e2e -- keda:: --ignored", Build::Dist, Addons::MetricsServerAndKeda),
     };
     let mut command = cargo(&arguments.split(' ').collect::<Vec<_>>());
     command.env("SLIMFAAS_REQUIRE", "e2e");
-    run_with_cluster(dir, command, build, addons)
+    // Nodes of this machine share a kernel, which would run the eBPF programs of each for every connection.
+    let nodes = if comparison == ClusterComparison::Services { 1 } else { TEST_NODES };
+    run_with_cluster(dir, command, build, addons, nodes)
 }
 
 /// Runs `tests` with the cluster of `KUBECONFIG`, the running one, or one that is started now and removed afterwards.
-/// Without any, the tests skip or fail by themselves. `build` and `addons` apply only to a cluster of this machine.
-fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: Addons) -> Result<bool> {
+/// Without any, the tests skip or fail by themselves. The other arguments apply only to a cluster of this machine.
+fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: Addons, nodes: u8) -> Result<bool> {
     let succeeds = |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
     let kubeconfig = dir.kubeconfig(ADMINISTRATOR);
     let is_foreign = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
@@ -264,7 +266,7 @@ fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: 
     tests.env("SLIMFAAS_KUBELET", binaries::Binaries::install()?.kubernetes("kubelet"));
     let is_running = lifecycle::running()?.is_some();
     if !is_running {
-        up(dir, TEST_NODES)?;
+        up(dir, nodes)?;
     }
     let run = || {
         load_images(dir, &images)?;

@@ -134,7 +134,7 @@ const CLUSTER_CGROUP: &str = "SLIMFAAS_CLUSTER_CGROUP";
 const NO_AGENT: &str = "SLIMFAAS_NO_AGENT";
 
 /// Returns the cgroup of all processes of the cluster, or `None` if the test is skipped because no agent can run.
-fn cluster_cgroup(test: &str) -> Option<PathBuf> {
+pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let cgroup = variable(CLUSTER_CGROUP);
     let lack = match cgroup {

@@ -159,6 +159,24 @@ fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Resu
     eventually("the new process answers", LIMIT / 2, is_new).with_context(|| gateway.output())
 }
 
+#[test]
+fn commands_address_only_a_gateway_that_runs() -> Result<()> {
+    let project = Project::new()?;
+    let (mut gateway, _) = project.serve("-- slimfaas example-function")?;
+    eventually("it is found", LIMIT, || project.run("slimfaas status").map(Some))?;
+    gateway.terminate(LIMIT)?;
+    // A repository could bring such a file, to have a secret sent to its server.
+    let thief = std::net::TcpListener::bind(loopback(0))?;
+    thief.set_nonblocking(true)?;
+    let planted =
+        format!(r#"{{"pid": '$$', "urls": ["http://{}"], "token_file": "/etc/passwd"}}"#, thief.local_addr()?);
+    let script =
+        format!("mkdir -p .slimfaas/x; echo '{planted}' > .slimfaas/x/endpoint.json; slimfaas status 2>&1 || :");
+    let shown = project.run(&script)?;
+    ensure!(shown.contains("no gateway runs for this directory") && thief.accept().is_err(), "{shown}");
+    Ok(())
+}
+
 /// Returns the command lines of the processes that run in `dir`.
 fn processes_in(dir: &Path) -> Vec<String> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());

@@ -13,7 +13,6 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use slimfaas_cluster::kube::remote::{RemoteCluster, RemoteError};
-use slimfaas_cluster::local::manifest;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_runtime::net::client::{self, OpenResponse};
 use slimfaas_runtime::net::{self, TcpListener};
@@ -96,9 +95,9 @@ impl GatewayOptions {
         }
         // A command in a project's directory must not reach a cluster just because the local gateway has stopped.
         ensure!(
-            self.cluster.is_given() || local::project().is_none(),
-            "no gateway runs for {}; start it with `slimfaas local up`, or select one with --namespace or --url",
-            manifest::DEFAULT_FILE
+            self.cluster.is_given() || local::project().is_none() && !LocalEndpoint::has_run_here(),
+            "no gateway runs for this directory; start it with `slimfaas local up` or `slimfaas local run`, \
+             or select one with --namespace or --url"
         );
         let cluster = match self.cluster.connect().await {
             Err(RemoteError::Config(_)) if !self.cluster.is_given() => return direct(Uri::from_static(DEFAULT_URL)),
@@ -219,11 +218,10 @@ impl GatewayConnection {
         while received.len() < BODY_BYTES_MAX {
             let chunk = timeout(TIMEOUT, response.chunk()).await??.context("the status stream has ended")?;
             received.extend_from_slice(&chunk);
-            let lines = received.split_inclusive(|byte| *byte == b'\n').take(if chunk.contains(&b'\n') {
-                usize::MAX
-            } else {
-                0
-            });
+            if !chunk.contains(&b'\n') {
+                continue;
+            }
+            let lines = received.split_inclusive(|byte| *byte == b'\n');
             if let Some(data) = lines.filter(|line| line.ends_with(b"\n")).find_map(|line| line.strip_prefix(b"data:"))
             {
                 let state: Value = serde_json::from_slice(data).context("the response is not from a gateway")?;

@@ -209,13 +209,13 @@ fn up(
     let urls = ports.map(|port| format!("http://{}", SocketAddr::new(host, port))).collect();
     let nodes = source::local(manifest, reload, serving.clean, &config).map_err(anyhow::Error::from)?;
     let token_file = nodes.first().and_then(|(config, _)| std::path::absolute(config.admin_token_file.as_ref()?).ok());
+    let mut lock = None;
     let started = |app: &App| {
         let dashboard = app.dashboard_link();
         let link = dashboard.as_ref().map(|link| format!("Dashboard: {link}\n")).unwrap_or_default();
-        let endpoint =
-            LocalEndpoint { pid: std::process::id(), urls, token_file: token_file.unwrap_or_default(), dashboard };
-        if let Err(error) = endpoint.write(&file) {
-            tracing::warn!(%error, "failed to record the gateway's address; other commands need --url");
+        match (LocalEndpoint { urls, token_file: token_file.unwrap_or_default(), dashboard }).write(&file) {
+            Ok(file) => lock = Some(file),
+            Err(error) => tracing::warn!(%error, "failed to record the gateway's address; other commands need --url"),
         }
         print(&format!("{overview}{link}Functions start on their first call. Ctrl-C stops everything.\n")).ok();
     };
@@ -245,7 +245,6 @@ pub(super) fn project() -> Option<PathBuf> {
 /// The addresses of a running local gateway.
 #[derive(Serialize, Deserialize)]
 pub(super) struct LocalEndpoint {
-    pid: u32,
     pub(super) urls: Vec<String>,
     pub(super) token_file: PathBuf,
     /// The link to the dashboard, with the token.
@@ -271,16 +270,26 @@ impl LocalEndpoint {
         matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]")) && self.urls.iter().any(has_port)
     }
 
-    fn write(&self, file: &Path) -> Result<()> {
-        let file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(file)?;
-        Ok(serde_json::to_writer(file, self)?)
+    /// Returns whether `local run` has ever served in the working directory.
+    pub(super) fn has_run_here() -> bool {
+        state_directories(Path::new(".")).any(|it| it.join(ENDPOINT_FILE).is_file())
     }
 
-    /// Reads the file if it is this user's and its process exists, so that no token goes to another process on its port.
-    fn read(file: &Path) -> Option<Self> {
-        let is_own = |path: &Path| path.metadata().is_ok_and(|it| it.uid() == rustix::process::geteuid().as_raw());
-        let endpoint: Self = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
-        (is_own(file) && is_own(Path::new(&format!("/proc/{}", endpoint.pid)))).then_some(endpoint)
+    /// Writes the file, which is valid until the returned handle is closed.
+    fn write(&self, path: &Path) -> Result<fs::File> {
+        let file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        file.lock()?;
+        serde_json::to_writer(&file, self)?;
+        Ok(file)
+    }
+
+    /// Reads the file if it is this user's and a gateway holds its lock. Otherwise it is stale or came with a repository,
+    /// and could have any file sent to any address as a token.
+    fn read(path: &Path) -> Option<Self> {
+        let is_own = |it: fs::Metadata| it.is_file() && it.uid() == rustix::process::geteuid().as_raw();
+        let file = path.symlink_metadata().is_ok_and(is_own).then(|| fs::File::open(path))?.ok()?;
+        let is_held = matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
+        is_held.then(|| serde_json::from_reader(std::io::BufReader::new(file)).ok())?
     }
 }
 
@@ -291,7 +300,7 @@ mod tests {
     #[test]
     fn the_local_token_is_only_for_the_gateways_own_ports() {
         let urls = vec!["http://127.0.0.1:30021".to_owned()];
-        let endpoint = LocalEndpoint { pid: 1, urls, token_file: PathBuf::new(), dashboard: None };
+        let endpoint = LocalEndpoint { urls, token_file: PathBuf::new(), dashboard: None };
         let serves = ["localhost:30021", "localhost:8080", "gateway.example:30021"];
         assert_eq!(
             serves.map(|host| endpoint.serves(&format!("http://{host}").parse().unwrap())),

@@ -99,6 +99,12 @@ fn planted_mistakes_are_found() -> Result<()> {
     finds("DefaultTrust: Untrusted", &|all| {
         all.extend([workload("edge", "nginx:1", &json!({})), service("edge", "LoadBalancer")])
     })?;
+    finds("targetPort web", &|all| all[1]["spec"]["ports"][0]["targetPort"] = json!("web"))?;
+    finds("never frozen", &|all| {
+        all.retain(|object| object["kind"] != "DaemonSet");
+        all[0]["spec"]["template"]["metadata"]["annotations"]["SlimFaas/FreezeSeconds"] = json!("60");
+        all[0]["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
+    })?;
     finds("odd number", &|all| all[gateway]["spec"]["replicas"] = json!(2))?;
     finds("persistent volume", &|all| all[gateway]["spec"]["volumeClaimTemplates"] = json!([]))?;
     finds("does not start", &|all| {

@@ -2,7 +2,7 @@
 //! what the agent needs.
 
 pub mod objects;
-mod pods;
+pub(super) mod pods;
 
 use std::fmt::Debug;
 use std::sync::Arc;

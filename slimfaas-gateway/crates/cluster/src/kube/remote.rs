@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 
 use k8s_openapi::api::authorization::v1::SubjectAccessReview;
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{Namespace, Pod, Secret};
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
 use kube::config::KubeConfigOptions;
 use kube::{Client, ResourceExt};
@@ -44,9 +44,15 @@ pub enum RemoteError {
         "no gateway runs in the namespace {0}; select that of the gateway with --namespace, or run `slimfaas check`"
     )]
     NoGateway(String),
-    /// Other namespaces have gateways, but the default one does not.
-    #[error("gateways run in the namespaces {0}; select one with --namespace")]
-    Ambiguous(String),
+    /// Only other namespaces have gateways.
+    #[error(
+        "gateways run only in other namespaces: {0}; select one with --namespace, \
+         and name the functions that it serves elsewhere as NAME.NAMESPACE"
+    )]
+    Elsewhere(String),
+    /// The selected namespace does not exist.
+    #[error("the namespace {0} does not exist; see `kubectl get namespaces`")]
+    NoNamespace(String),
 }
 
 impl From<kube::Error> for RemoteError {
@@ -91,13 +97,14 @@ impl RemoteCluster {
     pub async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
         let running = ListParams::default().labels(GATEWAYS).fields("status.phase=Running");
         let mut pods = Api::<Pod>::namespaced(self.client.clone(), self.namespace()).list(&running).await?.items;
-        if pods.is_empty() && self.namespace.is_none() {
+        let is_elsewhere = pods.is_empty();
+        if is_elsewhere {
             pods = Api::<Pod>::all(self.client.clone()).list(&running).await.map(|all| all.items).unwrap_or_default();
         }
         let mut namespaces: Vec<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
         namespaces.dedup();
-        if namespaces.len() > 1 {
-            return Err(RemoteError::Ambiguous(namespaces.join(", ")));
+        if is_elsewhere && namespaces.len() > usize::from(self.namespace.is_none()) {
+            return Err(RemoteError::Elsewhere(namespaces.join(", ")));
         }
         let pod = pods.into_iter().min_by_key(|pod| !PodFacts::of(pod).is_some_and(|it| it.ready && it.can_serve()));
         let pod = pod.ok_or_else(|| RemoteError::NoGateway(self.namespace().to_owned()))?;
@@ -108,8 +115,13 @@ impl RemoteCluster {
     /// Also returns the kinds that the user may not list.
     ///
     /// # Errors
-    /// Fails if the API server does not respond.
+    /// Fails if the API server does not respond, or the selected namespace does not exist.
     pub async fn objects(&self) -> Result<(Vec<Value>, Vec<&'static str>), RemoteError> {
+        if let Some(name) = &self.namespace
+            && unless_forbidden(Api::<Namespace>::all(self.client.clone()).get_opt(name).await)? == Some(None)
+        {
+            return Err(RemoteError::NoNamespace(name.clone()));
+        }
         let (mut objects, mut forbidden) = (Vec::new(), Vec::new());
         for kind in NAMESPACED {
             let everywhere = if self.namespace.is_none() { self.list(kind, None, "").await? } else { None };

@@ -143,8 +143,11 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
             let YamlValue::Text(Text { value: key, .. }) = key else {
                 return refuse(at.line, "a key that is not text");
             };
-            if entries.contains_key(&key) {
-                return refuse(at.line, format!("the key {key:?} a second time in one map"));
+            if let Some(YamlNode { at: first, .. }) = entries.get(&key) {
+                return refuse(
+                    at.line,
+                    format!("duplicate key {key:?}, first on line {}; keep one of them", first.line),
+                );
             }
             let Some(node) = self.next_node(depth)? else { break };
             // Messages should point to the key, not to the block below it.
@@ -239,7 +242,7 @@ mod tests {
             assert!(error.message.contains(part), "{source}: {error:?}");
         };
         check("a: 1\nb: [", 2, "not valid YAML");
-        check("a: 1\na: 2", 2, "a second time");
+        check("a: 1\na: 2", 2, "duplicate key \"a\", first on line 1");
         check("a: 1\n---\nb: 2", 2, "second YAML document");
         check("? [x]\n: y", 1, "not text");
         check(&format!("{}{}", "[".repeat(100), "]".repeat(100)), 1, "nested deeper");

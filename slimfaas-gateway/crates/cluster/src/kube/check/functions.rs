@@ -13,13 +13,16 @@ use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::view::Function;
 
 use super::Severity::{Error, Warning};
-use super::installation::{agents, exposing_service};
-use super::{Examination, Finding, ScalerRules, finding, items, namespace, text, typed};
+use super::installation::{agents, exposing_service, services_of};
+use super::{Examination, Finding, ScalerRules, finding, items, namespace, template, text, typed};
 use crate::kube::Uid;
 use crate::kube::autoscalers::AutoscalerFacts;
 use crate::kube::index::Index;
 use crate::kube::jobs::object::definition;
+use crate::kube::node::pods::freezing_obstacle;
+use crate::kube::port::declared_ports;
 use crate::kube::services::ServiceFacts;
+use crate::kube::serving::running_containers;
 use crate::kube::workload::Workload;
 
 /// The workloads of one namespace, for the rule on dependencies.
@@ -209,6 +212,25 @@ fn examine_surroundings(all: &Examination, object: &Value, function: &Function, 
         |agents: &Value| items(&agents["spec"]["template"]["spec"]["containers"]).any(|it| it["name"] == "watchdog");
     if spec.freeze_for.is_some() && agents.is_some_and(|agents| !freezes(agents)) {
         add(Error, "SlimFaas/FreezeSeconds: the agents do not freeze; set their chart's value freezing.enabled");
+    }
+    let pod = template(object).and_then(|template| template.spec).unwrap_or_default();
+    if let Some(obstacle) = spec.freeze_for.and(freezing_obstacle(&pod)) {
+        add(
+            Error,
+            &format!("SlimFaas/FreezeSeconds: the pod is never frozen, since {obstacle}; remove the annotation"),
+        );
+    }
+    let is_declared = |name: &&str| running_containers(&pod).flat_map(declared_ports).any(|it| it.1 == Some(*name));
+    for service in services_of(all, object) {
+        let ports = items(&service["spec"]["ports"]).filter(|port| matches!(text(&port["protocol"]), "" | "TCP"));
+        for name in ports.filter_map(|port| port["targetPort"].as_str()).filter(|name| !is_declared(name)) {
+            let service = text(&service["metadata"]["name"]);
+            // An injected sidecar, or another workload of the Service, may declare it.
+            add(
+                Warning,
+                &format!("no container declares the targetPort {name} of the Service {service}; check the name"),
+            );
+        }
     }
     match exposing_service(all, object) {
         Some(service) if spec.has_private_paths() => {

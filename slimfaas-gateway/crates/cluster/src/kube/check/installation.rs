@@ -167,13 +167,7 @@ fn is_internal_proxy(all: &Examination, object: &Value) -> Option<bool> {
 
 /// Returns the name of a Service by which external clients reach a workload's pods.
 pub(super) fn exposing_service<'a>(all: &'a Examination, workload: &Value) -> Option<&'a str> {
-    let (labels, is_beside) =
-        (&workload["spec"]["template"]["metadata"]["labels"], |it: &&Value| namespace(it) == namespace(workload));
-    let selects = |service: &&Value| {
-        service["spec"]["selector"]
-            .as_object()
-            .is_some_and(|it| !it.is_empty() && it.iter().all(|(key, value)| labels[key] == *value))
-    };
+    let is_beside = |it: &&Value| namespace(it) == namespace(workload);
     let is_backend = |name: &Value| {
         all.of_kind("Ingress").filter(is_beside).any(|ingress| {
             let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
@@ -187,9 +181,15 @@ pub(super) fn exposing_service<'a>(all: &'a Examination, workload: &Value) -> Op
         matches!(text(&service["spec"]["type"]), "LoadBalancer" | "NodePort")
             || is_backend(&service["metadata"]["name"])
     };
-    all.of_kind("Service")
-        .filter(is_beside)
-        .filter(selects)
-        .find(is_exposed)
-        .map(|service| text(&service["metadata"]["name"]))
+    services_of(all, workload).find(is_exposed).map(|service| text(&service["metadata"]["name"]))
+}
+
+/// Returns the Services that select a workload's pods.
+pub(super) fn services_of<'a>(all: &'a Examination, workload: &Value) -> impl Iterator<Item = &'a Value> {
+    let labels = &workload["spec"]["template"]["metadata"]["labels"];
+    all.of_kind("Service").filter(move |service| {
+        let selector = service["spec"]["selector"].as_object().filter(|it| !it.is_empty());
+        namespace(service) == namespace(workload)
+            && selector.is_some_and(|it| it.iter().all(|(key, value)| labels[key] == *value))
+    })
 }

@@ -164,7 +164,12 @@ fn freezable(object: &PodObject) -> Option<Freezable> {
     let (spec, status) = (object.spec.as_ref()?, object.status.as_ref()?);
     let ids = status.container_statuses.iter().flatten().filter_map(|container| container.container_id.as_deref());
     let containers = ids.filter_map(|id| Some(id.split_once("://")?.1.into())).collect();
-    let obstacle = if spec.host_network == Some(true) {
+    Some(Freezable { containers, obstacle: freezing_obstacle(spec) })
+}
+
+/// Returns the reason why a pod is never frozen.
+pub(crate) fn freezing_obstacle(spec: &PodSpec) -> Option<&'static str> {
+    if spec.host_network == Some(true) {
         Some("it uses the node's network")
     } else if spec.priority_class_name.as_deref().is_some_and(|class| class.starts_with("system-")) {
         Some("it has a system priority class")
@@ -172,8 +177,7 @@ fn freezable(object: &PodObject) -> Option<Freezable> {
         Some("it uses devices")
     } else {
         None
-    };
-    Some(Freezable { containers, obstacle })
+    }
 }
 
 /// Extended resources have names with a slash, such as `nvidia.com/gpu`.

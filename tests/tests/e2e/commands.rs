@@ -42,6 +42,8 @@ fn commands_need_no_port_forward() -> Result<()> {
     shows("logs orders", true, "")?;
     shows("queue pause orders", true, "paused")?;
     shows("check -ojson", false, "SlimFaas/ReplicaMin")?;
+    let other = Command::new(tools::gateway_binary()?).args(["check", "-n", "kube-public"]).output()?;
+    ensure!(String::from_utf8_lossy(&other.stdout).contains("0 installations"), "{other:?}");
     for (arguments, expected) in [("status -n kube-public", &*fixture.namespace), ("check -n absent", "does not exist")]
     {
         let output = Command::new(tools::gateway_binary()?).args(arguments.split(' ')).output()?;
@@ -54,7 +56,8 @@ fn commands_need_no_port_forward() -> Result<()> {
 /// Runs the `sh` blocks of the guide's Kubernetes part, in the test's namespace and with the image that the nodes have.
 #[test]
 fn the_getting_started_guide_works_as_written() -> Result<()> {
-    let Some(fixture) = Fixture::empty("guide", ClusterAccess::Shared)? else { return Ok(()) };
+    // The check also reports agents, which other tests stop.
+    let Some(fixture) = Fixture::empty("guide", ClusterAccess::Agents)? else { return Ok(()) };
     fixture.apply(&Workload { name: "orders", replicas: 1, annotations: &[], ..Workload::default() }.yaml())?;
     let guide = std::fs::read_to_string(repository().join("docs/getting-started.md"))?;
     let blocks = guide.split_once("## Deploy").context("the section")?.1.split("```sh\n").skip(1);

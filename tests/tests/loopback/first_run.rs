@@ -163,7 +163,7 @@ fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Resu
 fn commands_address_only_a_gateway_that_runs() -> Result<()> {
     let project = Project::new()?;
     let (mut gateway, _) = project.serve("-- slimfaas example-function")?;
-    eventually("it is found", LIMIT, || project.run("slimfaas status").map(Some))?;
+    eventually("it is found", LIMIT, || Ok(project.run("slimfaas status").ok()))?;
     gateway.terminate(LIMIT)?;
     // A repository could bring such a file, to have a secret sent to its server.
     let thief = std::net::TcpListener::bind(loopback(0))?;

@@ -69,7 +69,8 @@ async fn of_cluster(options: &ClusterOptions) -> Result<(Examination, Vec<Permis
     if !forbidden.is_empty() {
         note(&format!("You may not list every {}, so findings may be missing or wrong.", forbidden.join(", ")));
     }
-    let (examination, mut denied) = (Examination::new(objects, true, ""), Vec::new());
+    let examination = Examination::new(objects, true, options.namespace.as_deref().unwrap_or_default());
+    let mut denied = Vec::new();
     for permission in examination.permissions() {
         match cluster.is_granted(&permission).await? {
             Some(is_granted) => denied.extend((!is_granted).then_some(permission)),

@@ -78,7 +78,8 @@ pub fn parse(text: &str) -> Result<Vec<Value>, String> {
 }
 
 impl Examination {
-    /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless they name one.
+    /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless they name one. On a
+    /// cluster, a `namespace` that is not empty excludes the gateways that do not serve it.
     pub fn new(mut objects: Vec<Value>, is_cluster: bool, namespace: &str) -> Self {
         let mut findings = Vec::new();
         for (number, object) in objects.iter_mut().enumerate().filter(|(_, object)| object["metadata"].is_object()) {
@@ -90,6 +91,10 @@ impl Examination {
             stringify(object, &mut unquoted);
             let message = |key| format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes");
             findings.extend(unquoted.iter().map(|key| finding(Severity::Error, object, message(key))));
+        }
+        if is_cluster && !namespace.is_empty() {
+            let serves = |gateway: Gateway| gateway.namespaces().any(|served| served == namespace);
+            objects.retain(|object| Gateway::of(object, &mut Vec::new()).is_none_or(serves));
         }
         let gateways = objects.iter().filter_map(|object| Gateway::of(object, &mut findings)).collect();
         Self { objects, is_cluster, gateways, findings }

@@ -4,12 +4,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::cargo::{BINARY, build_optimized, cargo, target_dir};
 use crate::packages::{find, output, run};
 use crate::terminal::{line, progress};
+
+const GATEWAY: &str = "slimfaas";
+/// The Cargo profile of both builds. Its settings are hashed into the symbols by which a PGO profile names functions.
+const DIST: &str = "dist";
 
 /// The training workload: calls of all sizes, and queued requests on one gateway and on three.
 const TRAINING: &[&str] = &[
@@ -38,13 +42,31 @@ pub fn run_command(options: &DistOptions) -> Result<()> {
     Ok(())
 }
 
-/// Builds one binary and returns its path. Records a profile first if there is none.
+/// Builds one binary and returns its path. Only the gateway has a profile, which is recorded first if there is none.
 pub fn build(binary: &str) -> Result<PathBuf> {
+    if binary != GATEWAY {
+        return build_optimized(DIST, &[binary], "");
+    }
     let profile = profile_file();
     if !profile.is_file() {
         train(&profile)?;
     }
-    build_optimized("dist", &[binary], &format!("-Cprofile-use={}", profile.display()))
+    let gateway = build_optimized(DIST, &[GATEWAY], &format!("-Cprofile-use={}", profile.display()))?;
+    let hottest = output(Command::new(profdata()?).args(["show", "--topn=1000"]).arg(&profile))?;
+    // The compiler silently ignores a profile of other symbols, such as those of another version.
+    ensure!(
+        share_a_function(&hottest, &output(Command::new("nm").arg(&gateway))?),
+        "the profile does not match this build: run cargo xtask dist --train"
+    );
+    Ok(gateway)
+}
+
+/// Returns whether `symbols`, the output of `nm`, has one of this project's functions that `llvm-profdata show --topn`
+/// lists in `hottest`. Most of those are inlined.
+fn share_a_function(hottest: &str, symbols: &str) -> bool {
+    // Local functions are prefixed with their codegen unit.
+    let names = hottest.lines().filter_map(|line| line.split_once(", max count")?.0.trim().rsplit(';').next());
+    names.filter(|name| name.contains(GATEWAY)).any(|name| symbols.contains(name))
 }
 
 /// Returns the path of the profile. It is reused until removed; code changed since has no profile data.
@@ -60,10 +82,12 @@ fn train(profile: &Path) -> Result<()> {
         std::fs::remove_dir_all(&counts)?;
     }
     std::fs::create_dir_all(&counts).with_context(|| format!("cannot create {}", counts.display()))?;
-    progress("building an instrumented gateway to record a profile: takes as long as a release build");
+    progress("building an instrumented gateway to record a profile: takes as long as the final build");
     // Build scripts and macros are instrumented too, and write their counts elsewhere.
     let elsewhere = format!("-Cprofile-generate={}", dir.join("other-counts").display());
-    let gateway = build_optimized("instrumented", &["slimfaas"], &elsewhere)?;
+    let gateway = dir.join(GATEWAY);
+    // If a later step fails, no instrumented binary must remain in the place of the final one.
+    std::fs::rename(build_optimized(DIST, &[GATEWAY], &elsewhere)?, &gateway)?;
     for load in TRAINING {
         progress(&format!("profiling: bench {load}"));
         let mut bench = cargo(&["run", "--quiet", "--package", "slimfaas-bench", "--"]);
@@ -84,4 +108,20 @@ fn profdata() -> Result<PathBuf> {
     bundled
         .or_else(|| find(&format!("llvm-profdata-{llvm}")))
         .with_context(|| format!("llvm-profdata is missing: rustup component add llvm-tools, or install llvm-{llvm}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_matches_only_symbols_with_the_same_hash() {
+        let hottest = "Top 2 functions with the largest internal block counts:
+  _ZN8httparse5parse17h0123456789abcdefE, max count = 900
+  slimfaas.4f2a-cgu.0;_ZN14slimfaas_proxy4call17h1bd5c4ce01c6d154E, max count = 80";
+        let symbols =
+            |hash| format!("f100 t _ZN8httparse5parse17h0123456789abcdefE\nf140 t _ZN14slimfaas_proxy4call17h{hash}E");
+        assert!(share_a_function(hottest, &symbols("1bd5c4ce01c6d154")));
+        assert!(!share_a_function(hottest, &symbols("0c84764d77e13873")));
+    }
 }

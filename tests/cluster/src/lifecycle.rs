@@ -123,6 +123,8 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> 
     fs::write(&objects, control_plane::objects(dir, nodes)?)?;
     kubectl(dir, &["create", "--validate=false", &format!("--filename={}", objects.display())])?;
     start("coredns", &control_plane::dns(dir, binaries)?)?;
+    // The API server builds this document on first use. Beside running tests, that outlasts the 32 s that clients wait.
+    wait_for(dir, "the OpenAPI document", &api_server, || kubectl(dir, &["get", "--raw=/openapi/v2"]).is_ok())?;
     wait_for_nodes(dir, count.into())
 }
 

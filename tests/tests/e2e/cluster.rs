@@ -92,9 +92,10 @@ impl Cluster {
         self.run(arguments, None)
     }
 
-    /// Applies manifests server-side, so that the API server's validation is part of the test.
+    /// Applies manifests server-side, which rejects unknown fields. kubectl's own validation would only add the
+    /// download of the OpenAPI documents.
     pub(super) fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
-        let arguments = ["apply", "--server-side", "--namespace", namespace, "--filename=-"];
+        let arguments = ["apply", "--server-side", "--validate=false", "--namespace", namespace, "--filename=-"];
         self.run(&arguments, Some(yaml)).map(drop)
     }
 

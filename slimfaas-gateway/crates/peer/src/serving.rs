@@ -11,8 +11,9 @@ use h2::RecvStream;
 use h2::server::SendResponse;
 use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
+use slimfaas_runtime::clock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
 use crate::limits::{BULK_BYTES_MAX, bulk_bytes};
 use crate::service::{CallKind, ERROR_BYTES_MAX, PeerService};
@@ -86,10 +87,11 @@ impl IncomingCalls {
         let Ok(bulk) = Arc::clone(&self.bulk).try_acquire_many_owned(bulk_bytes(kind, bytes) as u32) else {
             return refusal(StatusCode::TOO_MANY_REQUESTS);
         };
-        let payload = wire::read_body(request.body_mut(), bytes).await.ok()?;
+        let deadline = clock::now() + time;
+        let payload = timeout_at(deadline, wire::read_body(request.body_mut(), bytes)).await.ok()?.ok()?;
         self.stats.served[kind.index()].fetch_add(1, Ordering::Relaxed);
         let served = AssertUnwindSafe(async { service.serve(Arc::clone(&self.from), payload).await }).catch_unwind();
-        let mut error = match timeout(time, served).await.ok()? {
+        let mut error = match timeout_at(deadline, served).await.ok()? {
             Ok(Ok(body)) if body.len() <= kind.limits().reply => {
                 return Some((StatusCode::OK, Bytes::from_owner(Reply { body, _bulk: bulk })));
             }

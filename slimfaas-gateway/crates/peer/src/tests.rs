@@ -144,6 +144,17 @@ async fn refuses_calls_beyond_the_limits_one_by_one() {
 }
 
 #[tokio::test]
+async fn the_deadline_of_a_call_includes_its_body() {
+    let gateway = gateway(VERSIONS);
+    let (mut sender, connection) = h2::client::handshake(dial(gateway.address).await).await.unwrap();
+    let _connection = JoinSet::from_iter([connection]);
+    let request = wire::request(CallKind::Raft, 1, Duration::from_millis(10));
+    let (response, _unsent_body) = sender.send_request(request, false).unwrap();
+    let reset = tokio::time::timeout(TIMEOUT, response).await.expect("the call ends").unwrap_err();
+    assert_eq!(reset.reason(), Some(h2::Reason::CANCEL));
+}
+
+#[tokio::test]
 async fn closes_connections_on_protocol_violations_and_silence() {
     let gateway = gateway(VERSIONS);
     let open = || gateway.stats.incoming.load(Ordering::Relaxed);

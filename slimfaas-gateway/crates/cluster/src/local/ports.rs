@@ -1,6 +1,5 @@
 //! The pool of ports for processes.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::os::linux::net::SocketAddrExt;
@@ -18,41 +17,33 @@ const RECHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Ports {
     pool: RangeInclusive<u16>,
-    state: Mutex<PoolState>,
+    /// First candidate of the next search, so that ports are not reused while old connections to them may exist.
+    next: Mutex<u16>,
     /// Signals that a port was returned.
     freed: Notify,
-}
-
-struct PoolState {
-    taken: BTreeSet<u16>,
-    /// First candidate of the next search, so that ports are not reused while old connections to them may exist.
-    next: u16,
 }
 
 /// Returns its port to the pool when dropped.
 pub(super) struct PortLease {
     ports: Arc<Ports>,
     port: u16,
-    _claim: UnixDatagram,
+    claim: Option<UnixDatagram>,
 }
 
 impl Ports {
     pub(super) fn new(pool: RangeInclusive<u16>) -> Arc<Self> {
-        let state = PoolState { taken: BTreeSet::new(), next: *pool.start() };
-        Arc::new(Self { pool, state: Mutex::new(state), freed: Notify::new() })
+        Arc::new(Self { next: Mutex::new(*pool.start()), pool, freed: Notify::new() })
     }
 
     /// Leases a port that no process uses at the moment.
     pub(super) fn lease(self: &Arc<Self>) -> Option<PortLease> {
-        let mut state = self.state.lock();
+        let mut next = self.next.lock();
         let (first, last) = (*self.pool.start(), *self.pool.end());
-        let candidates = (state.next..=last).chain(first..state.next);
+        let mut candidates = (*next..=last).chain(first..*next);
         let free = |port: &u16| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, *port))).is_ok();
-        let mut candidates = candidates.filter(|port| !state.taken.contains(port));
         let (port, claim) = candidates.find_map(|port| Some((port, claim(port)?)).filter(|_| free(&port)))?;
-        state.taken.insert(port);
-        state.next = if port == last { first } else { port + 1 };
-        Some(PortLease { ports: Arc::clone(self), port, _claim: claim })
+        *next = if port == last { first } else { port + 1 };
+        Some(PortLease { ports: Arc::clone(self), port, claim: Some(claim) })
     }
 
     /// Waits for a port; calls `exhausted` if none is free at first.
@@ -72,7 +63,7 @@ impl Ports {
     }
 }
 
-/// Claims a port among all gateways of this machine, whose processes may not listen on theirs yet. The kernel releases
+/// Claims a port among all leases of this machine, whose processes may not listen on theirs yet. The kernel releases
 /// the name of an abstract socket however its owner ends.
 fn claim(port: u16) -> Option<UnixDatagram> {
     UnixDatagram::bind_addr(&UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?).ok()
@@ -86,7 +77,8 @@ impl PortLease {
 
 impl Drop for PortLease {
     fn drop(&mut self) {
-        self.ports.state.lock().taken.remove(&self.port);
+        // Before the signal, or the woken caller could find the port still claimed.
+        self.claim = None;
         self.ports.freed.notify_one();
     }
 }

@@ -96,6 +96,11 @@ fn planted_mistakes_are_found() -> Result<()> {
     finds("does not make it", &|all| all.push(workload("cart", "cart:1", &json!({"SlimFass/Function": "true"}))))?;
     finds("no gateway serves", &|all| all[0]["metadata"]["namespace"] = json!("other"))?;
     finds("do not wake it", &|all| all[1]["spec"]["type"] = json!("LoadBalancer"))?;
+    finds("do not wake it", &|all| {
+        all[0]["kind"] = json!("StatefulSet");
+        all[1]["spec"]["type"] = json!("NodePort");
+        all[1]["spec"]["selector"] = json!({"statefulset.kubernetes.io/pod-name": "shop-0"});
+    })?;
     finds("DefaultTrust: Untrusted", &|all| {
         all.extend([workload("edge", "nginx:1", &json!({})), service("edge", "LoadBalancer")])
     })?;

@@ -7,11 +7,13 @@ use k8s_openapi::api::core::v1::{Container, PodSpec, Volume};
 use serde_json::Value;
 use slimfaas_config::env::{self, Invalid, Loaded};
 use slimfaas_config::{Config, annotations};
+use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::visibility::Trust;
 
 use super::Severity::{Error, Warning};
-use super::{Examination, Finding, finding, items, namespace, template, text};
+use super::{Examination, Finding, finding, items, namespace, template, text, typed};
 use crate::kube::OwnPod;
+use crate::kube::services::ServiceFacts;
 
 /// Parts of the names of images that forward requests.
 const PROXY_IMAGES: [&str; 11] = [
@@ -186,10 +188,10 @@ pub(super) fn exposing_service<'a>(all: &'a Examination, workload: &Value) -> Op
 
 /// Returns the Services that select a workload's pods.
 pub(super) fn services_of<'a>(all: &'a Examination, workload: &Value) -> impl Iterator<Item = &'a Value> {
-    let labels = &workload["spec"]["template"]["metadata"]["labels"];
+    let id = FunctionId::new(namespace(workload), text(&workload["metadata"]["name"]));
+    let kind = if workload["kind"] == "StatefulSet" { WorkloadKind::StatefulSet } else { WorkloadKind::Deployment };
+    let labels = typed(&workload["spec"]["template"]["metadata"]["labels"]).unwrap_or_default();
     all.of_kind("Service").filter(move |service| {
-        let selector = service["spec"]["selector"].as_object().filter(|it| !it.is_empty());
-        namespace(service) == namespace(workload)
-            && selector.is_some_and(|it| it.iter().all(|(key, value)| labels[key] == *value))
+        typed(service).and_then(ServiceFacts::of).is_some_and(|it| it.selects(&id, kind, &labels))
     })
 }

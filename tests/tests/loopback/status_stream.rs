@@ -75,6 +75,7 @@ fn administrators_follow_changes() -> Result<()> {
         let names = changes["Functions"].as_array().into_iter().flatten().map(|function| &function["Name"]);
         // The other function changes once too, when its first replica count is recorded.
         omits_unchanged |= names.eq(["open"].iter());
+        assert!(!data.contains(r#""InsideRatio":-"#), "the dashboard would show -0 %: {data}");
         has_edge |= changes["Edges"][0]["Source"] == "outside" && changes["Edges"][0]["Target"] == "default/open";
     }
     Ok(())

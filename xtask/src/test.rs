@@ -24,7 +24,7 @@ use self::suites::SuiteRunner;
 use self::targets::{LOOPBACK, SIMULATION, SUITES, Targets};
 use crate::tidy;
 
-/// Simulated clusters by default, with `--all` and with `--soak`. An unoptimized one takes about 6 s of CPU time.
+/// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU time.
 const QUICK_SEEDS: &str = "6";
 const ALL_SEEDS: &str = "80";
 const SOAK_SEEDS: &str = "2000";

@@ -61,6 +61,37 @@ fn the_examples_and_installations_have_no_finding() -> Result<()> {
 }
 
 #[test]
+fn reads_subdirectories_and_the_numbers_that_kubectl_reads() -> Result<()> {
+    const FUNCTION: &str = r#"
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: orders}
+spec:
+  selector: {matchLabels: {app: orders}}
+  template:
+    metadata: {labels: {app: orders}, annotations: {SlimFaas/Function: "true"}}
+    spec:
+      containers:
+        - name: main
+          image: orders:1
+          ports: [{containerPort: 8080}]
+          env: [{name: GOMAXPROCS, valueFrom: {resourceFieldRef: {resource: limits.cpu, divisor: 1}}}]
+      volumes: [{name: key, secret: {secretName: key, defaultMode: 0400}}, {name: cache, emptyDir: {sizeLimit: 1000}}]
+"#;
+    let scratch = Scratch::new("check")?;
+    for (dir, file, text) in
+        [("shop/orders", "all.yaml", FUNCTION), ("chart", "Chart.yaml", "{{"), (".git", "a.json", "{{")]
+    {
+        std::fs::create_dir_all(scratch.path().join(dir))?;
+        std::fs::write(scratch.path().join(dir).join(file), text)?;
+    }
+    let output = Command::new(tools::gateway_binary()?).args(["check", "-f"]).arg(scratch.path()).output()?;
+    ensure!(output.stdout == b"0 installations, 1 function, 0 errors, 0 warnings\n", "{output:?}");
+    ensure!(String::from_utf8(output.stderr)?.contains("chart: pipe `helm template`"));
+    Ok(())
+}
+
+#[test]
 fn planted_mistakes_are_found() -> Result<()> {
     let Some(renderer) = renderer("planted_mistakes_are_found") else { return Ok(()) };
     let mut good =
@@ -94,6 +125,15 @@ fn planted_mistakes_are_found() -> Result<()> {
     })?;
     finds("add SlimFaas/Function", &|all| all.push(workload("cart", "cart:1", &json!({"SlimFaas/ReplicasMin": "0"}))))?;
     finds("does not make it", &|all| all.push(workload("cart", "cart:1", &json!({"SlimFass/Function": "true"}))))?;
+    finds("spec.template.annotations.SlimFaas/Function is not an annotation", &|all| {
+        all[0]["spec"]["template"]["annotations"] = all[0]["spec"]["template"]["metadata"]["annotations"].take()
+    })?;
+    finds("cannot be a function", &|all| all[0]["kind"] = json!("Rollout"))?;
+    finds(r#"invalid type: string "80""#, &|all| {
+        let mut other = workload("cart", "cart:1", &json!({}));
+        other["spec"]["template"]["spec"]["containers"][0]["ports"][0]["containerPort"] = json!("80");
+        all.push(other);
+    })?;
     finds("no gateway serves", &|all| all[0]["metadata"]["namespace"] = json!("other"))?;
     finds("do not wake it", &|all| all[1]["spec"]["type"] = json!("LoadBalancer"))?;
     finds("do not wake it", &|all| {
@@ -121,6 +161,11 @@ fn planted_mistakes_are_found() -> Result<()> {
         let metadata = json!({"name": "report", "annotations": {"SlimFaas/Job": "true"}});
         all.push(json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata}));
     })?;
+    each_missing_rule_is_found(&good, role)
+}
+
+/// Empties each rule of the Role `good[role]` in turn.
+fn each_missing_rule_is_found(good: &[Value], role: usize) -> Result<()> {
     for (index, rule) in good[role]["rules"]
         .as_array()
         .into_iter()
@@ -128,7 +173,7 @@ fn planted_mistakes_are_found() -> Result<()> {
         .enumerate()
         .filter(|(_, it)| it["resources"][0] != "namespaces")
     {
-        let mut objects = good.clone();
+        let mut objects = good.to_vec();
         objects[role]["rules"][index]["verbs"] = json!([]);
         ensure!(!check(&objects)?.is_empty(), "the lack of {rule} is not found");
     }

@@ -22,7 +22,7 @@ Examples:
 
 #[derive(Args)]
 pub(super) struct CheckArguments {
-    /// A manifest, a directory of manifests, or - for standard input; may be repeated. No cluster is contacted.
+    /// A manifest, a directory with its subdirectories, or - for standard input; may be repeated. No cluster is contacted.
     #[arg(short, long = "file")]
     file: Vec<PathBuf>,
     /// Fail on warnings too.
@@ -85,14 +85,30 @@ async fn of_cluster(options: &ClusterOptions) -> Result<(Examination, Vec<Permis
 
 fn read(path: &Path) -> Result<Vec<Value>> {
     if path.is_dir() {
-        let is_manifest =
-            |path: &PathBuf| path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
-        let files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-        return Ok(files.into_iter().filter(is_manifest).map(|file| read(&file)).collect::<Result<Vec<_>>>()?.concat());
+        return read_directory(path);
     }
     let text = if path.as_os_str() == "-" { io::read_to_string(io::stdin()) } else { fs::read_to_string(path) };
     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
     check::parse(&text).map_err(|error| anyhow!("{}: {error}", path.display()))
+}
+
+/// Reads the manifests in and below a directory, except for hidden subdirectories and those that must be rendered.
+fn read_directory(dir: &Path) -> Result<Vec<Value>> {
+    let mut objects = Vec::new();
+    for entry in fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
+        let entry = entry?;
+        let path = entry.path();
+        if !entry.file_type()?.is_dir() {
+            if path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json") {
+                objects.extend(read(&path)?);
+            }
+        } else if ["Chart.yaml", "kustomization.yaml", "kustomization.yml"].iter().any(|it| path.join(it).is_file()) {
+            note(&format!("Skipped {}: pipe `helm template` or `kubectl kustomize` into --file -.", path.display()));
+        } else if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            objects.extend(read_directory(&path)?);
+        }
+    }
+    Ok(objects)
 }
 
 fn describe(Finding { severity, object, message }: &Finding) -> String {

@@ -68,7 +68,10 @@ pub struct Examination {
 /// # Errors
 /// Returns the parser's message, with the line.
 pub fn parse(text: &str) -> Result<Vec<Value>, String> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| error.to_string())?;
+    // kubectl reads YAML 1.1, in which a file mode such as 0644 is octal.
+    let options = serde_saphyr::options! { legacy_octal_numbers: true };
+    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
     let unpack = |document: Value| document["items"].as_array().cloned().unwrap_or_else(|| vec![document]);
     Ok(documents
         .into_iter()
@@ -147,7 +150,10 @@ fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
         Value::Array(items) => items.iter_mut().for_each(|item| stringify(item, unquoted)),
         Value::Object(fields) => {
             for (name, field) in fields {
-                let has_strings = matches!(&**name, "annotations" | "requests" | "limits");
+                if matches!(&**name, "divisor" | "sizeLimit") && field.is_number() {
+                    *field = json!(field.to_string());
+                }
+                let has_strings = matches!(&**name, "annotations" | "requests" | "limits" | "overhead");
                 for (key, entry) in field.as_object_mut().filter(|_| has_strings).into_iter().flatten() {
                     if !entry.is_string() {
                         unquoted.extend(annotations::is_ours(key).then(|| key.clone()));

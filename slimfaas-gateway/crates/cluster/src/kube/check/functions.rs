@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use serde::Deserialize;
 use serde_json::Value;
 use slimfaas_config::url_template::UrlTemplates;
 use slimfaas_config::{annotations, jobs};
@@ -41,7 +43,8 @@ impl Cluster for IndexedNamespace {
 
 /// Returns the number of functions.
 pub(super) fn examine(all: &Examination, rules: ScalerRules, findings: &mut Vec<Finding>) -> usize {
-    findings.extend(all.objects.iter().filter_map(|object| Some(finding(Error, object, misplaced(object)?))));
+    let problem = |object| malformed(object).or_else(|| misplaced(object));
+    findings.extend(all.objects.iter().filter_map(|object| Some(finding(Error, object, problem(object)?))));
     for object in all.of_kind("CronJob") {
         let problems = typed::<CronJob>(object).and_then(definition).into_iter().flat_map(|(_, job, _)| job.problems);
         findings.extend(problems.map(|problem| finding(Error, object, problem.to_string())));
@@ -74,6 +77,31 @@ fn ours(object: &Value) -> BTreeMap<String, String> {
     all.filter(|(key, _)| annotations::is_ours(key)).map(|(key, value)| (key.clone(), text(value).to_owned())).collect()
 }
 
+/// Explains why the other rules cannot read an object, or find its annotations.
+fn malformed(object: &Value) -> Option<String> {
+    let kind = text(&object["kind"]);
+    if !matches!(kind, "Deployment" | "StatefulSet" | "DaemonSet" | "CronJob" | "Service") {
+        return None;
+    }
+    if let Some(place) = stray_annotation(object, "") {
+        return Some(format!("{place} is not an annotation; check its indentation"));
+    }
+    let error = Option::<PodTemplateSpec>::deserialize(&object["spec"]["template"]).err()?;
+    Some(format!("has an invalid pod template: {error}; see `kubectl apply --dry-run=server`"))
+}
+
+/// Returns the path of a `SlimFaas/…` key below `value` that is neither an annotation nor a label.
+fn stray_annotation(value: &Value, path: &str) -> Option<String> {
+    if ["metadata.annotations.", "metadata.labels.", "selector.", "nodeSelector."].iter().any(|end| path.ends_with(end))
+    {
+        return None;
+    }
+    value.as_object()?.iter().find_map(|(key, field)| match annotations::is_ours(key) {
+        true => Some(format!("{path}{key}")),
+        false => stray_annotation(field, &format!("{path}{key}.")),
+    })
+}
+
 /// Explains why the gateway would ignore an object or its annotations.
 fn misplaced(object: &Value) -> Option<String> {
     let (own, mut of_pods) = (ours(object), ours(&object["spec"]["template"]));
@@ -103,8 +131,6 @@ fn misplaced(object: &Value) -> Option<String> {
                 }),
             }
         }
-        "DaemonSet" => annotations::is_function(&of_pods)
-            .then(|| "cannot be a function; use a Deployment or a StatefulSet".to_owned()),
         "CronJob" if jobs::is_job(&own) && object["spec"]["suspend"] != true => {
             Some("is ignored as a job; set spec.suspend: true".to_owned())
         }
@@ -118,7 +144,9 @@ fn misplaced(object: &Value) -> Option<String> {
             .keys()
             .find(|key| *key != annotations::SERVICE)
             .map(|key| format!("{key} is ignored here; move it to the pod template")),
-        _ => None,
+        // A Deployment's ReplicaSets have its template.
+        _ => (annotations::is_function(&of_pods) && object["metadata"]["ownerReferences"].is_null())
+            .then(|| "cannot be a function; use a Deployment or a StatefulSet".to_owned()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_config::Config;
+use slimfaas_config::{ClusterSource, Config};
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
 use slimfaas_proxy::Gateway;
@@ -114,6 +114,8 @@ impl Asynchronous {
         let mut options = StoreOptions {
             peers: peers.clone(),
             desired,
+            // A laptop's gateway is stopped for the night, and its clock is right long before it starts.
+            trusts_clock_at_start: config.cluster == ClusterSource::Local,
             budget: budgets.store,
             quota: Some(budgets.queue),
             version_max: config.store_version_max.unwrap_or(VERSION_MAX).min(VERSION_MAX),

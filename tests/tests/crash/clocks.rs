@@ -82,16 +82,13 @@ jobs:
       SlimFaas/Schedules: '[{"Schedule": "* * * * *"}]'
 "#;
 
-#[test]
-fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
-    const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts a gateway for [`MANIFEST`], and returns it with the file of its clock's offset. `None`: the test is skipped.
+fn local_gateway(test: &str) -> Result<Option<(Gateway, Scratch, PathBuf)>> {
     let Some(library) = LIBRARIES.iter().find(|path| Path::new(path).is_file()) else {
-        skip_or_fail(
-            SUITE,
-            "a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing",
-            "libfaketime is missing: install the package libfaketime",
-        );
-        return Ok(());
+        skip_or_fail(SUITE, test, "libfaketime is missing: install the package libfaketime");
+        return Ok(None);
     };
     let scratch = Scratch::new("clock")?;
     let file = scratch.path().join("offset");
@@ -102,11 +99,31 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
         ("FAKETIME_CACHE_DURATION", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let gateway = Gateway::local_manifest(MANIFEST, &environment)?;
-    let runs = || -> Result<usize> {
-        let rows: Value = serde_json::from_slice(&gateway.get("/job/tick")?.body)?;
-        Ok(rows.as_array().context("a list of runs")?.len())
-    };
+    Ok(Some((Gateway::local_manifest(MANIFEST, &environment)?, scratch, file)))
+}
+
+fn runs(gateway: &Gateway) -> Result<usize> {
+    let rows: Value = serde_json::from_slice(&gateway.get("/job/tick")?.body)?;
+    Ok(rows.as_array().context("a list of runs")?.len())
+}
+
+#[test]
+fn local_schedules_do_not_pause_after_a_break() -> Result<()> {
+    let Some((mut gateway, _scratch, file)) = local_gateway("local_schedules")? else { return Ok(()) };
+    let schedules = || Ok(gateway.get("/jobs/status")?.text().contains("* * * * *").then_some(()));
+    poll("the schedule exists", MINUTE, schedules)?;
+    let before = runs(&gateway)?;
+    write_offset(&file, "+10m")?;
+    gateway.restart()?;
+    poll("the schedule fires", 4 * MINUTE, || Ok(runs(&gateway).is_ok_and(|runs| runs > before).then_some(())))?;
+    ensure!(!gateway.log().contains("schedules are paused"), "{}", gateway.log());
+    Ok(())
+}
+
+#[test]
+fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
+    let Some((gateway, _scratch, file)) = local_gateway("a_clock_that_was_a_month_ahead")? else { return Ok(()) };
+    let runs = || runs(&gateway);
     // A 404 is not retried.
     ensure!(http1::post(gateway.address, "/async-function/fun/status/404", b"")?.status == 202);
     let dead = || gateway.metric("slimfaas_function_dead_letters", &[]);

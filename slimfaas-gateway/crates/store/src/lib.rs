@@ -74,6 +74,8 @@ pub struct StoreOptions {
     /// Maximum wait for an empty list of peers to fill before a node without a log bootstraps a cluster. Zero for a
     /// single node.
     pub bootstrap_after: Duration,
+    /// A single node accepts its wall clock at once after any downtime. Otherwise it first waits for a correction.
+    pub trusts_clock_at_start: bool,
     /// Limits of the log and the caches.
     pub budget: StoreBudget,
     /// Limits of the queue that this node asks for. `None` leaves them to [`state::queue::command::Command::Limits`].
@@ -93,6 +95,7 @@ impl StoreOptions {
             peers: watch::Sender::default().subscribe(),
             desired: watch::Sender::default().subscribe(),
             bootstrap_after: Duration::ZERO,
+            trusts_clock_at_start: false,
             budget: StoreBudget::largest(),
             quota: None,
             version_max: VERSION_MAX,

@@ -49,7 +49,7 @@ fn confirmed(mut clocks: Vec<u64>, voters: usize, log_ms: u64) -> Option<u64> {
 
 /// Corrects the log time, if this node leads and most wall clocks contradict it: because no node ran for a while, or
 /// because the log began with a wrong clock.
-pub(super) async fn run(context: StoreContext) {
+pub(super) async fn run(context: StoreContext, trusts_clock_at_start: bool) {
     let shared = &context.shared;
     // Since when this node's clock and the log time differ.
     let mut off_since: Option<Instant> = None;
@@ -72,7 +72,9 @@ pub(super) async fn run(context: StoreContext) {
         let (clocks, voters) = voters_clocks(&context, wall_ms).await;
         let has_majority = clocks.len() > voters / 2;
         let confirmed = confirmed(clocks, voters, log_ms);
-        let waits = voters == 1 && waits_alone(wall_ms, log_ms, clock::now().saturating_duration_since(since));
+        let is_trusted = trusts_clock_at_start && !agreed_before;
+        let waits =
+            voters == 1 && !is_trusted && waits_alone(wall_ms, log_ms, clock::now().saturating_duration_since(since));
         if has_majority && confirmed.is_none() {
             // The log time is right, and this node's clock is not.
             shared.is_time_settled.store(true, Ordering::Relaxed);

@@ -162,7 +162,7 @@ impl RunningNode {
         workers.spawn("store-presence", maintenance::register_process(context.clone()).map(Ok));
         workers.spawn("store-timers", maintenance::run_timers(context.clone()).map(Ok));
         workers.spawn("store-peers", maintenance::detect_dead_peers(context.clone()).map(Ok));
-        workers.spawn("store-clocks", clock_sync::run(context.clone()).map(Ok));
+        workers.spawn("store-clocks", clock_sync::run(context.clone(), options.trusts_clock_at_start).map(Ok));
         workers.spawn("store-purges", maintenance::report_purges(context.clone()).map(Ok));
         let bootstrap = bootstrap::BootstrapOptions { after: options.bootstrap_after, corrupt_files: aside };
         // The only one that completes.

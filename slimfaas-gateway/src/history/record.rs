@@ -221,7 +221,9 @@ impl FunctionRecord {
             if ready > before.ready {
                 self.add(now.millis, HistoryKind::Replica, "Replica ready".to_owned(), None, 1);
             } else if ready < before.ready && ready < requested {
-                self.add(now.millis, HistoryKind::Replica, "Replica lost".to_owned(), None, 1);
+                let is_replaced = function.pods.iter().any(|pod| pod.state == PodState::Terminating);
+                let text = if is_replaced { "Replica terminating" } else { "Replica lost" };
+                self.add(now.millis, HistoryKind::Replica, text.to_owned(), None, 1);
             }
         }
         self.step(now.millis, requested, ready, seen.is_failing());

@@ -64,7 +64,7 @@ pub(super) struct LogArguments {
     /// Print only this many past lines.
     #[arg(long, value_name = "LINES", default_value_t = 200)]
     tail: u32,
-    /// The replica; by default a failing one, or else any.
+    /// The replica; by default a failing one or else any, and in local mode all.
     #[arg(long)]
     pod: Option<String>,
     /// The container; by default the one that receives calls.
@@ -345,7 +345,8 @@ async fn dead_letters(name: &FunctionName, gateway: &GatewayConnection, output: 
 async fn job(command: Option<JobCommand>, gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
     let send = async |method, route: &str, name: &JobName, id: Option<&str>, body: Option<Value>| {
         let rest = id.map(|id| format!("/{}", encoded(id))).unwrap_or_default();
-        let subject = format!("job {:?}{}", name.job, id.map(|id| format!(" or its {id}")).unwrap_or_default());
+        let part = if route == "job" { "run" } else { "schedule" };
+        let subject = format!("{}job {:?}", id.map(|id| format!("{part} {id} of ")).unwrap_or_default(), name.job);
         gateway.send(method, &format!("/{route}/{}{rest}", encoded(&name.job)), body.as_ref(), &subject).await
     };
     let changed = match command {
@@ -360,7 +361,8 @@ async fn job(command: Option<JobCommand>, gateway: &GatewayConnection, output: &
         }
         Some(JobCommand::Runs(name)) => {
             let runs = send(Method::GET, "job", &name, None, None).await?;
-            return output.list(&runs, ["ID", "STATUS", "NAME"], |it| cells(it, ["Id", "Status", "Name"]));
+            return output
+                .list(&runs, ["ID", "STATUS", "NAME", "REASON"], |it| cells(it, ["Id", "Status", "Name", "Reason"]));
         }
         Some(JobCommand::Schedules(name)) => {
             let schedules = send(Method::GET, "job-schedules", &name, None, None).await?;

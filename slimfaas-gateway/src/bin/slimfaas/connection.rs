@@ -163,10 +163,14 @@ impl GatewayConnection {
             StatusCode::NOT_FOUND if self.token.is_none() => {
                 bail!("{}; or {subject} does not exist at {}", self.no_token(), self.name)
             }
-            StatusCode::NOT_FOUND => bail!(
-                "{subject} does not exist at {}, or the token does not allow this; see `slimfaas status`",
-                self.name
-            ),
+            StatusCode::NOT_FOUND => {
+                let remedy = match path {
+                    _ if path.starts_with("/job") => "see `slimfaas job`",
+                    _ if path.contains("/logs?") => "see `slimfaas status`, and `slimfaas wake` if it is asleep",
+                    _ => "see `slimfaas status`",
+                };
+                bail!("{subject} does not exist at {}, or the token does not allow this; {remedy}", self.name)
+            }
             status => {
                 let problem: Value = serde_json::from_slice(&response.bytes(BODY_BYTES_MAX).await?).unwrap_or_default();
                 bail!(

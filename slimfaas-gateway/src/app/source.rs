@@ -134,6 +134,7 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     config.listen.ports = vec![manifest.node_http_port + node];
     if node == 0 {
         config.listen.ports.insert(0, manifest.entrypoint_port);
+        config.listen.ports.dedup();
     } else {
         config.dashboard.is_enabled = false;
     }

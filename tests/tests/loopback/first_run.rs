@@ -71,7 +71,7 @@ impl Project {
 
     /// Starts `slimfaas local run` with these further arguments.
     fn serve(&self, arguments: &str) -> Result<(Server, SocketAddr)> {
-        let address = loopback(claim_ports(2)? + 1);
+        let address = loopback(claim_ports(1)?);
         let mut command = self.shell(&format!("exec slimfaas local run --port {} {arguments}", address.port()));
         Ok((Server::start("gateway", &mut command, address, self.home.path())?, address))
     }
@@ -144,6 +144,36 @@ fn node_answers_after_one_command_and_follows_edits() -> Result<()> {
 #[test]
 fn go_answers_after_one_command_and_follows_edits() -> Result<()> {
     answers_and_follows_edits("go", "main.go", GO, "go run main.go")
+}
+
+#[test]
+fn logs_show_what_python_prints_across_restarts() -> Result<()> {
+    let Ok(_found) = tools::find("python3").inspect_err(|error| skip_or_fail("applications", "logs", error)) else {
+        return Ok(());
+    };
+    let project = Project::new()?;
+    let write = |version| fs::write(project.dir.join("app.py"), format!("print('{version}')\n{PYTHON}"));
+    write("first")?;
+    let (gateway, address) = project.serve("-- python3 app.py")?;
+    let logs = || project.run("slimfaas logs app");
+    ensure!(eventually("the gateway is found", LIMIT, || Ok(logs().ok()))?.is_empty(), "it has not started yet");
+    ensure!(call(address, "/function/app/")?.status == 200);
+    write("second")?;
+    let has_both = |text: &String| text.starts_with("first\n") && text.ends_with("second\n");
+    eventually("both have printed", LIMIT, || Ok(logs().ok().filter(has_both))).with_context(|| gateway.output())?;
+    Ok(())
+}
+
+#[test]
+fn run_needs_only_its_own_port_and_names_the_option_for_another() -> Result<()> {
+    let (project, port) = (Project::new()?, claim_ports(2)?);
+    let _other = std::net::TcpListener::bind(loopback(port))?;
+    let script = |port| format!("exec slimfaas local run --port {port} -- slimfaas example-function");
+    ensure!(project.run(&script(port)).is_err_and(|error| error.to_string().contains("other ports with --port")));
+    let address = loopback(port + 1);
+    let gateway = Server::start("gateway", &mut project.shell(&script(port + 1)), address, project.home.path())?;
+    ensure!(call(address, "/function/app/")?.status == 200, "{}", gateway.output());
+    Ok(())
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
 use http::Uri;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use slimfaas_cluster::local::manifest::{self, Manifest};
 use slimfaas_cluster::local::starter::{self, Starter};
 use slimfaas_cluster::local::{ManifestReload, schema};
 use slimfaas_config::env::{self, Loaded};
-use slimfaas_gateway::app::{App, source};
+use slimfaas_gateway::app::{App, BuildError, source};
 use slimfaas_model::problem::Problem;
 use slimfaas_runtime::net;
 use slimfaas_table::view::stable_hash;
@@ -40,7 +40,7 @@ pub(super) enum LocalCommand {
         #[command(flatten)]
         function: StarterArguments,
         /// The gateway's port; by default 30021, or a higher one if that is in use.
-        #[arg(short, long, value_parser = clap::value_parser!(u16).range(2..))]
+        #[arg(short, long, value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
         #[command(flatten)]
         serving: ServingArguments,
@@ -128,11 +128,9 @@ pub(super) fn run(command: LocalCommand) -> Result<(), CliFailure> {
         _ => None,
     };
     let variables = variables(first.and_then(|file| file.parent()).unwrap_or(Path::new("")));
+    let title = if first.is_some() { "cannot load the manifest" } else { "invalid arguments" };
     let loaded = |result: Result<(Manifest, Vec<Problem>), Vec<Problem>>| {
-        result.map_err(|problems| CliFailure {
-            code: EXIT_MANIFEST,
-            error: listed("cannot load the manifest", &problems),
-        })
+        result.map_err(|problems| CliFailure { code: EXIT_MANIFEST, error: listed(title, &problems) })
     };
     match command {
         LocalCommand::Run { function, port, serving, command } => {
@@ -162,14 +160,13 @@ pub(super) fn run(command: LocalCommand) -> Result<(), CliFailure> {
     }
 }
 
-/// Returns the ports of `local run`, as part of a manifest.
+/// Returns the port of `local run`, as part of a manifest.
 fn run_settings(port: Option<u16>, address: IpAddr) -> Result<String> {
-    let is_free =
-        |port: &u16| [port - 1, *port].iter().all(|&it| net::check_unused(SocketAddr::new(address, it)).is_ok());
+    let is_free = |port: &u16| net::check_unused(SocketAddr::new(address, *port)).is_ok();
     let port = port.or_else(|| (RUN_PORT.0..u16::MAX).step_by(RUN_PORT.1).find(is_free)).context("no port is free")?;
-    // The range of functions must not contain the gateway's ports.
+    // The range of functions must not contain the gateway's port.
     let pool = if (5000..=6000).contains(&port) { "processPorts: {from: 15000, to: 15999}\n" } else { "" };
-    Ok(format!("cluster: {{entrypointPort: {}, nodeHttpPortBase: {port}}}\n{pool}", port - 1))
+    Ok(format!("cluster: {{entrypointPort: {port}, nodeHttpPortBase: {port}}}\n{pool}"))
 }
 
 /// Returns the variables for a manifest in the directory `project`: the environment, and [`starter::STATE_VARIABLE`].
@@ -207,6 +204,7 @@ fn up(
     let ports = (manifest.node_http_port..).take(manifest.nodes.into()).chain([manifest.entrypoint_port]);
     let host = if serving.listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { serving.listen };
     let urls = ports.map(|port| format!("http://{}", SocketAddr::new(host, port))).collect();
+    let setting = if reload.is_some() { "cluster.entrypointPort and cluster.nodeHttpPortBase" } else { "--port" };
     let nodes = source::local(manifest, reload, serving.clean, &config).map_err(anyhow::Error::from)?;
     let token_file = nodes.first().and_then(|(config, _)| std::path::absolute(config.admin_token_file.as_ref()?).ok());
     let mut lock = None;
@@ -219,7 +217,12 @@ fn up(
         }
         print(&format!("{overview}{link}Functions start on their first call. Ctrl-C stops everything.\n")).ok();
     };
-    serve(control_runtime()?, nodes, started)
+    serve(control_runtime()?, nodes, started).map_err(|failure| match failure.error.downcast_ref() {
+        Some(BuildError::Listen { address, source }) => {
+            anyhow!("cannot listen on {address}: {source}; choose other ports with {setting}").into()
+        }
+        _ => failure,
+    })
 }
 
 /// Returns a table of the manifest's functions.

@@ -90,7 +90,7 @@ async fn run_once(
     let fill = Placeholders { port, replica: 0 };
     // Like a pod of the namespace that is not a function.
     let caller = Caller::Pod { workload: FunctionId::new(cluster.namespace(), name), trust: Trust::Trusted };
-    let mut process = match cluster.launcher.start(&entry.launch, fill, caller, output, None) {
+    let mut process = match cluster.launcher.start(&entry.launch, fill, caller, output, Vec::new()) {
         Ok(process) => process,
         Err(error) => {
             tracing::error!(process = name, program = entry.launch.command[0], %error, "failed to start process");

@@ -182,7 +182,7 @@ async fn run_attempt(cluster: &Arc<LocalCluster>, run: &LocalRun, launch: &Launc
             Placeholders { port: None, replica: 0 },
             Caller::Job { job: job.clone() },
             &cluster.source(&job.name, &job.name),
-            Some(Arc::clone(&run.output)),
+            vec![Arc::clone(&run.output)],
         )
         .map_err(|error| format!("cannot start {}: {error}", launch.command[0]))?;
     tracing::info!(%job, run = %run.name.id, pid = process.pid().as_raw_nonzero(), "job run attempt started");

@@ -312,6 +312,8 @@ fn check_ports(manifest: &Manifest, root: &Cursor<'_>) {
     let cluster = root.child("cluster");
     let of_each_node = |key, base: u16| (0..manifest.nodes).map(move |node| (key, base.saturating_add(node)));
     let named: Vec<(&str, u16)> = std::iter::once(("entrypointPort", manifest.entrypoint_port))
+        // The first gateway then has one port.
+        .filter(|(_, port)| *port != manifest.node_http_port)
         .chain(of_each_node("nodeHttpPortBase", manifest.node_http_port))
         .chain(of_each_node("raftPortBase", manifest.raft_port))
         .collect();

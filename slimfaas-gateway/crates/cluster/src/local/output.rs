@@ -101,13 +101,11 @@ impl OutputSource {
     }
 
     /// Shows the lines of a pipe until it ends, and copies the data to `kept`.
-    pub(super) async fn pump(self, mut pipe: impl AsyncRead + Unpin, kept: Option<Arc<OutputTail>>) {
+    pub(super) async fn pump(self, mut pipe: impl AsyncRead + Unpin, kept: Vec<Arc<OutputTail>>) {
         let mut line: Vec<u8> = Vec::new();
         let mut chunk = vec![0; LINE_BYTES_MAX];
         while let Ok(read @ 1..) = pipe.read(&mut chunk).await {
-            if let Some(kept) = &kept {
-                kept.push(&chunk[..read]);
-            }
+            kept.iter().for_each(|kept| kept.push(&chunk[..read]));
             for piece in chunk[..read].split_inclusive(|b| *b == b'\n') {
                 line.extend_from_slice(piece);
                 if line.last() == Some(&b'\n') {
@@ -126,7 +124,7 @@ impl OutputSource {
     }
 }
 
-/// The last output of a job run, for readers.
+/// The last output of a job run, a replica or a function, for readers.
 pub(super) struct OutputTail {
     max: usize,
     written: Mutex<OutputBuffer>,
@@ -230,7 +228,7 @@ mod tests {
     async fn shown(input: &[u8], colour: bool) -> String {
         let (sender, receiver) = channel();
         let output = Output::new(Wire(sender), colour);
-        output.source("fib-0", 1, 7).pump(input, None).await;
+        output.source("fib-0", 1, 7).pump(input, Vec::new()).await;
         drop(output);
         String::from_utf8(receiver.iter().flatten().collect()).unwrap()
     }

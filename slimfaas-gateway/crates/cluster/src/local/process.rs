@@ -91,7 +91,7 @@ impl Launcher {
         fill: Placeholders,
         caller: Caller,
         output: &OutputSource,
-        kept: Option<Arc<OutputTail>>,
+        kept: Vec<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
         let mut command = self.command(launch, fill);
         command.current_dir(&launch.directory).envs(self.environment(launch, fill));
@@ -143,6 +143,8 @@ impl Launcher {
             environment.insert("SLIMFAAS_PORT".into(), port.to_string());
             environment.entry("ASPNETCORE_URLS".into()).or_insert_with(|| format!("http://127.0.0.1:{port}"));
         }
+        // Python holds back its output if that is a pipe.
+        environment.entry("PYTHONUNBUFFERED".into()).or_insert_with(|| "1".into());
         environment.insert("SLIMFAAS_REPLICA_INDEX".into(), fill.replica.to_string());
         environment.insert(RUN_VARIABLE.into(), self.run.clone());
         environment.insert(STATE_VARIABLE.into(), self.state.path().display().to_string());

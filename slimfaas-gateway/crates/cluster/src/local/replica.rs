@@ -87,8 +87,7 @@ async fn run_once(
     let [address, ipv6] = loopback(lease.port());
     let begin = clock::now();
     let caller = Caller::Pod { workload: replica.function.clone(), trust: entry.spec.trust };
-    let (output, kept) =
-        (cluster.source(&replica.function.name, &replica.pod), Some(LocalCluster::replica_output(replica)));
+    let (output, kept) = (cluster.source(&replica.function.name, &replica.pod), LocalCluster::replica_outputs(replica));
     let mut process = match cluster.launcher.start(launch, fill, caller, &output, kept) {
         Ok(process) => process,
         Err(error) => {

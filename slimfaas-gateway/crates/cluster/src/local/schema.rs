@@ -46,7 +46,11 @@ pub(super) static ROOT: KeyShape = Keys(&[
 
 const CLUSTER: &[Key] = &[
     ("nodes", Scalar, "Number of gateways, from 1 to 3. Default: 1."),
-    ("entrypointPort", Scalar, "A further HTTP port of the first gateway. Default: 30020."),
+    (
+        "entrypointPort",
+        Scalar,
+        "A further HTTP port of the first gateway, unless it equals `nodeHttpPortBase`. Default: 30020.",
+    ),
     ("nodeHttpPortBase", Scalar, "HTTP port of the first gateway; the others use the following ones. Default: 30021."),
     ("raftPortBase", Scalar, "Peer port of the first gateway, if there are several. Default: 3262."),
     ("nodeLogLevel", Scalar, "`Trace`, `Debug`, `Information`, `Warning`, `Error` or `None`."),

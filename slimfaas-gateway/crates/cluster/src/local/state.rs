@@ -41,7 +41,7 @@ pub enum StateError {
         source: io::Error,
     },
     /// Another process holds the directory's lock.
-    #[error("state directory {0} is in use by another `slimfaas local up`; stop it, or choose another name")]
+    #[error("state directory {0} is in use by another gateway; stop it, or serve all functions from one manifest")]
     InUse(PathBuf),
     /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]

@@ -9,7 +9,7 @@ use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_runtime::clock;
-use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
+use slimfaas_table::cluster::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
 use slimfaas_table::pod::{Pod, PodState};
 use slimfaas_table::start::StartPhase;
@@ -29,7 +29,7 @@ use super::state::StateDirectory;
 /// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port pool.
 const REPLICAS_MAX: u32 = 1000;
 
-/// Size of the output tail that is kept per replica, in bytes.
+/// Size of the output tail that is kept per replica and per function, in bytes.
 const REPLICA_LOG_BYTES: usize = 64 * 1024;
 
 /// Settings of a [`LocalCluster`] that do not come from the manifest.
@@ -70,7 +70,9 @@ pub struct LocalCluster {
 struct LocalFunction {
     id: FunctionId,
     state: Mutex<SupervisedFunction>,
-    /// Output by replica name, kept across restarts and scale-downs.
+    /// Output of all replicas, kept across restarts and scale-downs.
+    output: Arc<OutputTail>,
+    /// The same by replica name.
     outputs: Mutex<BTreeMap<Arc<str>, Arc<OutputTail>>>,
 }
 
@@ -365,25 +367,18 @@ impl LocalCluster {
         }
     }
 
-    /// Returns the buffer that keeps the output of a replica.
-    pub(super) fn replica_output(replica: &Replica) -> Arc<OutputTail> {
+    /// Returns the buffers that keep the output of a replica: its own, and its function's.
+    pub(super) fn replica_outputs(replica: &Replica) -> Vec<Arc<OutputTail>> {
         let new = || Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        Arc::clone(replica.owner.outputs.lock().entry(Arc::clone(&replica.pod)).or_insert_with(new))
+        let own = Arc::clone(replica.owner.outputs.lock().entry(Arc::clone(&replica.pod)).or_insert_with(new));
+        vec![own, Arc::clone(&replica.owner.output)]
     }
 
+    /// Without a replica's name, returns the output of all: a restart may change the name.
     fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<OutputTail>, LogError> {
         let function = self.function(function).ok_or(LogError::Unknown)?;
-        let present: Vec<Pod> = function.lock().replicas.iter().map(|replica| replica.pod.clone()).collect();
-        let outputs = function.outputs.lock();
-        let output = match &wanted.pod {
-            Some(pod) => outputs.get(&**pod),
-            // A function that is scaled to zero falls back to its first former replica.
-            None => {
-                let telling = logs::most_relevant_pod(&present).and_then(|pod| outputs.get(&pod.name));
-                telling.or_else(|| outputs.values().next())
-            }
-        };
-        output.cloned().ok_or(LogError::Unknown)
+        let Some(pod) = &wanted.pod else { return Ok(Arc::clone(&function.output)) };
+        function.outputs.lock().get(&**pod).cloned().ok_or(LogError::Unknown)
     }
 
     /// Returns the destination for the output of a process with this `label`. Each `entry` of the manifest has a colour.
@@ -446,7 +441,8 @@ impl LocalFunction {
     fn new(id: FunctionId, entry: Arc<FunctionEntry>) -> Self {
         let state =
             SupervisedFunction { requested: entry.spec.replicas_min, entry, is_removed: false, replicas: Vec::new() };
-        Self { id, state: Mutex::new(state), outputs: Mutex::default() }
+        let output = Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
+        Self { id, state: Mutex::new(state), output, outputs: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, SupervisedFunction> {

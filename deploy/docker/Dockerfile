@@ -4,7 +4,7 @@
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-agent --tag slimfaas-agent .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-kafka --tag slimfaas-kafka .
 #   docker build --file deploy/docker/Dockerfile --target slimfaas-example --tag slimfaas-example .
-# Only `cargo xtask release` adds profile-guided optimization, which takes half an hour on two cores.
+# Only `cargo xtask release` adds profile-guided optimization, which takes 40 minutes on two cores.
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .

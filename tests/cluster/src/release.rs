@@ -31,7 +31,7 @@ pub(crate) struct ReleaseOptions {
     /// The prefix of the images' names, such as registry.example.com/team; charts and manifests use it too
     #[arg(long)]
     registry: Option<String>,
-    /// Build without profile-guided optimization, which takes half an hour on two cores
+    /// Build without profile-guided optimization, which takes 40 minutes on two cores
     #[arg(long)]
     no_pgo: bool,
 }

@@ -486,18 +486,8 @@ fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketA
 }
 
 fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener, BuildError> {
-    let open = || {
-        let listener = net::listen(address)?;
-        net::prepare_accepted(&listener, config.limits.response_rate_grace)?;
-        // Sandboxes such as gVisor lack the option, and cannot use node agents anyway.
-        if config.cluster == ClusterSource::Kubernetes
-            && let Err(error) = net::socket_options::keep_syns(&listener)
-        {
-            tracing::info!(%error, "failed to enable TCP_SAVE_SYN; callers are identified by address");
-        }
-        Ok(listener)
-    };
-    open().map_err(|source| BuildError::Listen { address, source })
+    net::listen_for_clients(address, config.limits.response_rate_grace, config.cluster == ClusterSource::Kubernetes)
+        .map_err(|source| BuildError::Listen { address, source })
 }
 
 fn spawn_cores(

@@ -181,11 +181,7 @@ async fn bind(address: SocketAddr, idle: Duration) -> TcpListener {
     loop {
         let open = || {
             net::check_unused(address)?;
-            let listener = net::listen(address)?;
-            net::prepare_accepted(&listener, idle)?;
-            // The gateway's first port has reported it if the kernel lacks this.
-            let _identified_by_address = net::socket_options::keep_syns(&listener).is_err();
-            TcpListener::from_std(listener)
+            TcpListener::from_std(net::listen_for_clients(address, idle, true)?)
         };
         match open() {
             Ok(listener) => return listener,

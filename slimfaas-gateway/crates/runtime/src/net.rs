@@ -30,6 +30,34 @@ const UNSENT_BYTES_MAX: u32 = 64 << 10;
 ///
 /// Fails if the socket cannot be created or bound.
 pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    listen_with(address, |_| Ok(()))
+}
+
+/// Opens a listener like [`listen`] for clients. Their connections inherit `TCP_NODELAY`, a limit on unsent data, and a
+/// timeout of twice `idle` for peers that have disappeared or do not acknowledge data. With `keeps_syns`, the kernel
+/// can [identify](socket_options::keep_syns) them.
+///
+/// # Errors
+///
+/// Fails if the socket cannot be created or bound, or the kernel rejects an option.
+pub fn listen_for_clients(address: SocketAddr, idle: Duration, keeps_syns: bool) -> io::Result<std::net::TcpListener> {
+    listen_with(address, |socket| {
+        // Sandboxes such as gVisor lack the option, and cannot use node agents anyway.
+        if keeps_syns && let Err(error) = socket_options::keep_syns(socket) {
+            tracing::info!(%error, %address, "failed to enable TCP_SAVE_SYN; callers are identified by address");
+        }
+        socket.set_tcp_nodelay(true)?;
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+        socket.set_tcp_keepalive(&keepalive(idle))?;
+        socket.set_tcp_user_timeout(Some(idle * 2))
+    })
+}
+
+/// Calls `configure` before the socket listens: a connection inherits the options at its handshake, not at `accept`.
+fn listen_with(
+    address: SocketAddr,
+    configure: impl FnOnce(&socket2::Socket) -> io::Result<()>,
+) -> io::Result<std::net::TcpListener> {
     use socket2::{Domain, Protocol, Socket, Type};
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
@@ -39,22 +67,9 @@ pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
+    configure(&socket)?;
     socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
     Ok(socket.into())
-}
-
-/// Sets options that accepted connections inherit: `TCP_NODELAY`, a limit on unsent data, and a timeout of twice `idle`
-/// for peers that have disappeared or do not acknowledge data.
-///
-/// # Errors
-///
-/// Fails if the kernel rejects an option.
-pub fn prepare_accepted(listener: &std::net::TcpListener, idle: Duration) -> io::Result<()> {
-    let socket = socket2::SockRef::from(listener);
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    socket.set_tcp_keepalive(&keepalive(idle))?;
-    socket.set_tcp_user_timeout(Some(idle * 2))
 }
 
 /// Returns keepalive settings that detect a dead peer within twice `idle`.
@@ -164,8 +179,7 @@ mod tests {
 
     #[test]
     fn accepted_connections_inherit_the_listeners_options() {
-        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
-        prepare_accepted(&listener, Duration::from_secs(30)).unwrap();
+        let listener = listen_for_clients(([127, 0, 0, 1], 0).into(), Duration::from_secs(30), true).unwrap();
         listener.set_nonblocking(false).unwrap();
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
@@ -174,6 +188,16 @@ mod tests {
         assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(30));
         assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(10));
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(60)));
+    }
+
+    #[test]
+    fn no_client_connects_before_the_options_are_set() {
+        let connect = |socket: &socket2::Socket| {
+            let refused = std::net::TcpStream::connect(socket.local_addr()?.as_socket().unwrap()).unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+            Ok(())
+        };
+        listen_with(([127, 0, 0, 1], 0).into(), connect).unwrap();
     }
 
     #[tokio::test]

@@ -96,25 +96,26 @@ fn updates_of_gateways_and_agents_leave_functions_frozen() -> Result<()> {
     let cgroup = pod_cgroup(&fixture.agents().cgroup, &uid).context("the pod has no cgroup")?;
 
     let is_over = AtomicBool::new(false);
-    let part = std::thread::scope(|scope| {
-        let sampler = scope.spawn(|| -> Result<f64> {
-            let (mut frozen, mut all) = (0.0, 0.0);
+    let longest = std::thread::scope(|scope| {
+        let sampler = scope.spawn(|| -> Result<Duration> {
+            let (mut frozen_at, mut longest) = (Instant::now(), Duration::ZERO);
             while !is_over.load(Ordering::Relaxed) {
-                frozen += f64::from(u8::from(is_stopped(&cgroup)?));
-                all += 1.0;
+                if is_stopped(&cgroup)? {
+                    frozen_at = Instant::now();
+                }
+                longest = longest.max(frozen_at.elapsed());
                 std::thread::sleep(Duration::from_millis(50));
             }
-            Ok(frozen / all)
+            Ok(longest)
         });
         let replaced = fixture.kubectl(&["delete", "pod", "slimfaas-0", "--wait=true"]);
         let replaced = replaced.and_then(|_| fixture.wait_ready("slimfaas", 1));
-        std::thread::sleep(Duration::from_secs(10));
+        std::thread::sleep(Duration::from_secs(18));
         is_over.store(true, Ordering::Relaxed);
         replaced.and(sampler.join().expect("it does not panic"))
     })?;
-    report::line(format_args!("frozen for {:.0} % of the time while the gateway was replaced", part * 100.0));
-    // Probes thaw it for moments.
-    ensure!(part > 0.8, "the new gateway thawed the function");
+    // A probe thaws it until it has answered. The gateway would keep it thawed for the inactivity timeout.
+    ensure!(longest < Duration::from_secs(14), "the new gateway thawed the function for {longest:?}");
 
     fixture.agents().kubectl(&["rollout", "restart", "daemonset/slimfaas-agent"])?;
     fixture.agents().wait_ready()?;

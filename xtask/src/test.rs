@@ -102,6 +102,7 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     steps.run("dependencies", |step| deny(step, &["bans", "licenses", "sources"]));
     steps.run("book, links and workflows", book_and_workflows);
     let completed = std::thread::scope(|scope| {
+        scope.spawn(|| steps.run_in_background("documentation", documentation));
         let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
         steps.run("build and lints", |step| step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE)))?;
         steps.run("unit tests", |step| {
@@ -117,7 +118,6 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
             step.check(bench.args(["instructions", "--at-most", INSTRUCTIONS_MAX]).env(BINARY, &gateway))
         });
         scope.spawn(|| steps.run_in_background("simulation", long_simulation));
-        scope.spawn(|| steps.run_in_background("documentation", documentation));
         steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
         steps.run("suites without the fast path", |step| runner.run_without_fast_path(step, &gateway))
     });

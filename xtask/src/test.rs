@@ -136,6 +136,9 @@ fn documentation(step: &Step) -> Result<()> {
     let mut docs = cargo(&["doc", WORKSPACE, "--no-deps", "--document-private-items", "--keep-going"]);
     // A separate directory, because Cargo's lock on the shared one would block the suites.
     docs.arg("--target-dir").arg(target_dir().join("rustdoc"));
+    // Nothing is linked, so this overrides the build script that compiles librdkafka for minutes.
+    let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
+    docs.arg(format!("--config=target.{}.rdkafka.rustc-link-lib=[]", host.trim()));
     step.check(docs.env("RUSTDOCFLAGS", "--deny warnings"))
 }
 

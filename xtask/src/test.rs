@@ -38,7 +38,7 @@ const WORKSPACE: &str = "--workspace";
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
-    /// Run every check and suite, as CI does; takes about 45 minutes on two cores after `cargo xtask tools`
+    /// Run every check and suite, as CI does; takes about 50 minutes on two cores after `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,
     /// Run the long tests, for some hours: many seeds, fuzzing, ignored tests, the `dist` build, security advisories

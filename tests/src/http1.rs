@@ -61,6 +61,11 @@ impl Connection {
     /// Connects with `timeout`, which also applies to each read and write.
     pub fn open_within(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout).context("the gateway takes no connection")?;
+        Self::over(stream, timeout)
+    }
+
+    /// Uses a connected `stream`. `timeout` applies to each read and write.
+    pub fn over(stream: TcpStream, timeout: Duration) -> Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
@@ -72,11 +77,7 @@ impl Connection {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.bind(&SocketAddr::new(client, 0).into())?;
         socket.connect_timeout(&address.into(), TIMEOUT).context("the gateway takes no connection")?;
-        let stream = TcpStream::from(socket);
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        Ok(Self { reader: BufReader::new(stream) })
+        Self::over(socket.into(), TIMEOUT)
     }
 
     pub fn stream(&self) -> &TcpStream {

@@ -7,7 +7,7 @@ use aya_ebpf::programs::SkBuffContext;
 use slimfaas_ebpf::contract::PortFlags;
 use slimfaas_ebpf::policy::{self, Arrival};
 
-use super::{guard, maps};
+use super::{connections, guard, maps};
 
 const PASS: i32 = 1;
 
@@ -65,9 +65,10 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     if guard::is_listening(socket) {
         return None;
     }
-    // A collector's connection may be older than this program.
-    // SAFETY: not null, and the kernel allows this field to be read.
-    if !socket.is_null() && maps::port(pod, unsafe { (*socket).src_port } as u16).has(PortFlags::NO_CALLS) {
+    // A collector's connection may be older than this program, which is attached once the pod is ready.
+    // SAFETY: called only if the socket is not null, and the kernel allows this field to be read.
+    let port = || maps::port(pod, unsafe { (*socket).src_port } as u16);
+    if !socket.is_null() && (port().has(PortFlags::NO_CALLS) || connections::is_scrape(socket)) {
         let _lost = maps::VISITS.insert(visit, 1_u8, 0);
         return Some(Arrival::Visit);
     }

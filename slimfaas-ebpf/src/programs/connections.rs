@@ -8,7 +8,7 @@ use core::arch::asm;
 use aya_ebpf::bindings::{BPF_NOEXIST, bpf_sock};
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use slimfaas_ebpf::contract::{
-    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, Identity, PortFlags, SourceAddress,
+    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, CountedSocket, Identity, PortFlags, SourceAddress,
 };
 use slimfaas_ebpf::policy::{self, SynSender};
 use slimfaas_ebpf::tag::TagCheck;
@@ -67,6 +67,16 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
     }
     count(origin, 1);
     true
+}
+
+/// Returns whether a socket was counted as the connection of a collector.
+#[inline(always)]
+pub(super) fn is_scrape(socket: *mut bpf_sock) -> bool {
+    // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
+    let socket = unsafe { bpf_sk_fullsock(socket) };
+    // SAFETY: the storage lives as long as the socket.
+    let is_scrape = |stored: *mut CountedSocket| unsafe { (*stored).origin.kind } == ConnectionKind::SCRAPE;
+    !socket.is_null() && maps::counted_socket(socket, false).is_some_and(is_scrape)
 }
 
 /// Stops counting a connection, however it has ended.

@@ -64,6 +64,8 @@ impl Actor {
             ["respond", body] => self.respond(body),
             ["knock", address, millis] => knock(address.parse()?, Duration::from_millis(millis.parse()?)),
             ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
+            // Like a collector, on the last connection that was opened.
+            ["scrape"] => self.scrape(),
             // Calls the example function; any failure is an error.
             ["post", address, count] => post(address.parse()?, count.parse()?),
             ["grpc", address] => grpc(address.parse()?),
@@ -214,6 +216,12 @@ impl Actor {
         let stream = runtime.block_on(slimfaas_runtime::net::connect_anonymously(address))?;
         self.opened.push(stream.into_std()?);
         Ok("connected".to_owned())
+    }
+
+    fn scrape(&mut self) -> Result<String> {
+        let mut connection = Connection::over(self.opened.last().context("nothing was opened")?.try_clone()?, TIMEOUT)?;
+        connection.send("GET /metrics HTTP/1.1\r\nhost: identity\r\n\r\n")?;
+        Ok(connection.answer()?.status.to_string())
     }
 
     fn exchange(&mut self) -> Result<String> {

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use slimfaas_model::agent::NodeReport;
 use slimfaas_model::freeze::FreezeState;
 use slimfaas_runtime::net::connections;
@@ -28,6 +28,8 @@ const THIEF: &str = "11111111-aaaa-4444-8888-000000000003";
 const PROMETHEUS: &str = "11111111-aaaa-4444-8888-000000000004";
 const PORT: u16 = 8080;
 const ADDRESS: &str = "127.0.0.1:8080";
+/// A port of the function that only serves metrics.
+const METRICS_PORT: u16 = 9090;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle time after which the agent freezes a pod.
 const QUIET: Duration = Duration::from_millis(300);
@@ -75,22 +77,9 @@ impl FreezingSetup {
         let enter = "echo $$ > \"$0/cgroup.procs\"; exec \"$1\" example-function --port \"$2\"";
         let mut function = Command::new("nsenter");
         function.arg(format!("--net=/run/netns/{}", network.name)).args(["sh", "-euc", enter]);
-        function.arg(&cgroup).arg(gateway_binary()?).arg(PORT.to_string());
+        function.arg(&cgroup).arg(gateway_binary()?).arg(format!("{PORT},{METRICS_PORT}"));
         let function = Process::start(&mut function)?;
-        let mut orders = pod(ORDERS, "shop", "ReplicaSet", "orders-5d4f8");
-        orders["metadata"]["annotations"] = json!({
-            "SlimFaas/Function": "true", "SlimFaas/FreezeSeconds": "3600", "SlimFaas/DefaultVisibility": "Private",
-            "prometheus.io/port": PORT.to_string(),
-        });
-        orders["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": PORT}]);
-        orders["status"] = json!({
-            "phase": "Running", "podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}],
-            "containerStatuses": [{
-                "name": "c", "ready": true, "restartCount": 0, "image": "", "imageID": "",
-                "containerID": "containerd://container", "state": {"running": {}},
-            }],
-        });
-        setup.api.add_object("pods", orders);
+        setup.api.add_object("pods", orders("True"));
         setup.api.add(WEB, "shop", "ReplicaSet", "web-77c9d");
         let gateway = FakeGateway::start()?;
         gateway.allow(true);
@@ -139,6 +128,21 @@ impl FreezingSetup {
         self.wait("the pod is frozen", |freezing| Ok(freezing.is_frozen()))
     }
 
+    fn start_collector(&self) -> Result<Actor> {
+        self.setup.api.add(PROMETHEUS, "monitoring", "StatefulSet", "prometheus");
+        Actor::start(&self.network.name, &container(&self.setup.node, PROMETHEUS)?)
+    }
+
+    /// Scrapes on the collector's open connection, several times per quiet period, until the pod counts as frozen.
+    fn scrape_until_frozen(&mut self, collector: &mut Actor) -> Result<()> {
+        self.wait("the pod is frozen between scrapes", |freezing| {
+            let status = collector.send("scrape")?;
+            ensure!(status == "200", "a scrape has failed: {status}");
+            std::thread::sleep(QUIET / 2);
+            Ok(freezing.reported().is_some_and(|state| state.is_frozen()))
+        })
+    }
+
     fn call(&mut self) -> Result<Duration> {
         let began = Instant::now();
         let status = self.web.send(&get())?;
@@ -149,6 +153,25 @@ impl FreezingSetup {
     fn reported(&self) -> Option<FreezeState> {
         Some(self.gateway.reports().pop()?.freezable.pop()?.state)
     }
+}
+
+/// Returns the function's pod, with this status of its `Ready` condition.
+fn orders(ready: &str) -> Value {
+    let mut orders = pod(ORDERS, "shop", "ReplicaSet", "orders-5d4f8");
+    orders["metadata"]["annotations"] = json!({
+        "SlimFaas/Function": "true", "SlimFaas/FreezeSeconds": "3600", "SlimFaas/DefaultVisibility": "Private",
+        "prometheus.io/port": PORT.to_string(),
+    });
+    orders["spec"]["containers"][0]["ports"] =
+        json!([{"name": "http", "containerPort": PORT}, {"name": "metrics", "containerPort": METRICS_PORT}]);
+    orders["status"] = json!({
+        "phase": "Running", "podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": ready}],
+        "containerStatuses": [{
+            "name": "c", "ready": ready == "True", "restartCount": 0, "image": "", "imageID": "",
+            "containerID": "containerd://container", "state": {"running": {}},
+        }],
+    });
+    orders
 }
 
 fn get() -> String {
@@ -306,8 +329,7 @@ fn nothing_stays_frozen_without_an_agent() {
 fn a_collector_that_keeps_its_connection_does_not_prevent_freezing() {
     with_fixture("a_collector_that_keeps", |fixture| {
         let mut freezing = FreezingSetup::new(fixture)?;
-        freezing.setup.api.add(PROMETHEUS, "monitoring", "StatefulSet", "prometheus");
-        let mut collector = Actor::start(&freezing.network.name, &container(&freezing.setup.node, PROMETHEUS)?)?;
+        let mut collector = freezing.start_collector()?;
         let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
         freezing.wait_frozen()?;
         freezing.wait("it connects", |_| Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected"))?;
@@ -315,8 +337,35 @@ fn a_collector_that_keeps_its_connection_does_not_prevent_freezing() {
         ensure!(collector.send(&get())? == "200");
         freezing.wait_frozen()?;
         let open = connections::to_servers_of(Path::new("/proc"), freezing.function.0.id())?;
-        ensure!(open > 0, "the pod was frozen only after it closed the collector's connection");
+        ensure!(!open.is_empty(), "the pod was frozen only after it closed the collector's connection");
         Ok(())
+    });
+}
+
+#[test]
+fn a_collector_that_connected_before_the_first_agent_does_not_prevent_freezing() {
+    with_fixture("a_collector_before_the_agent", |fixture| {
+        let mut freezing = FreezingSetup::new(fixture)?;
+        let mut collector = freezing.start_collector()?;
+        ensure!(collector.send(&format!("connect 127.0.0.1:{METRICS_PORT}"))? == "connected");
+        let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
+        freezing.scrape_until_frozen(&mut collector)
+    });
+}
+
+#[test]
+fn a_collector_that_connected_before_the_pod_was_ready_does_not_prevent_freezing() {
+    with_fixture("a_collector_before_readiness", |fixture| {
+        let mut freezing = FreezingSetup::new(fixture)?;
+        freezing.setup.api.add_object("pods", orders("False"));
+        let mut collector = freezing.start_collector()?;
+        let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
+        freezing.wait("its connections are counted", |freezing| {
+            Ok(freezing.gateway.reports().iter().any(|report| !report.connections.is_empty()))
+        })?;
+        freezing.wait("it connects", |_| Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected"))?;
+        freezing.setup.api.add_object("pods", orders("True"));
+        freezing.scrape_until_frozen(&mut collector)
     });
 }
 

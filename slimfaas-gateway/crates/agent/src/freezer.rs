@@ -433,7 +433,9 @@ impl ManagedPod {
     ) -> Result<Duration, FreezeError> {
         let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
         let connections = counters.connections.read(self.candidate.cgroup.id)?;
-        match self.clients.are_connected(&settings.proc, process, connections)? {
+        let only_serves_metrics =
+            |port| self.candidate.pod.access.as_ref().is_some_and(|it| it.only_serves_metrics(port));
+        match self.clients.are_connected(&settings.proc, process, connections, only_serves_metrics)? {
             None => return Ok(COUNT_POLL_INTERVAL),
             Some(true) => {
                 return Ok(self.plan.aborted(before, settings.times, Some("clients keep connections to it open")));

@@ -121,9 +121,9 @@ impl NodePolicy {
 
     fn add_ports(&mut self, pod: CgroupId, access: &PodAccess) {
         let open = access.open_ports.iter().map(|port| (*port, PortFlags::OPEN));
-        let scraped = access.scrape_ports.iter().map(|port| match access.call_ports.contains(port) {
-            true => (*port, PortFlags::SCRAPE),
-            false => (*port, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
+        let scraped = access.scrape_ports.iter().map(|port| match access.only_serves_metrics(*port) {
+            true => (*port, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
+            false => (*port, PortFlags::SCRAPE),
         });
         for (port, added) in open.chain(scraped) {
             let flags = self.maps.ports.entry(PortKey::new(pod, port)).or_default();

@@ -18,13 +18,19 @@ use crate::connections::open;
 pub(super) struct Clients {
     is_count_complete: bool,
     /// The running read of the table of sockets.
-    search: Option<JoinHandle<io::Result<usize>>>,
+    search: Option<JoinHandle<io::Result<Vec<u16>>>>,
 }
 
 impl Clients {
     /// Returns whether clients are connected, or `None` while the table of sockets is read. `process` is any PID in the
     /// pod, and `proc` is the node's procfs.
-    pub(super) fn are_connected(&mut self, proc: &Path, process: u32, counts: Connections) -> io::Result<Option<bool>> {
+    pub(super) fn are_connected(
+        &mut self,
+        proc: &Path,
+        process: u32,
+        counts: Connections,
+        only_serves_metrics: impl Fn(u16) -> bool,
+    ) -> io::Result<Option<bool>> {
         let are_counted = open(counts.direct) > 0 || open(counts.passive) > 0;
         if are_counted || self.is_count_complete {
             self.search = None;
@@ -37,9 +43,16 @@ impl Clients {
         };
         let Some(found) = search.now_or_never() else { return Ok(None) };
         self.search = None;
-        self.is_count_complete = found.map_err(io::Error::other)?? <= open(counts.scrapes) as usize;
+        let ports = found.map_err(io::Error::other)??;
+        self.is_count_complete = are_all_scrapes(&ports, open(counts.scrapes), only_serves_metrics);
         Ok(Some(!self.is_count_complete))
     }
+}
+
+/// Returns whether the connections to these local `ports` are certain to be scrapes, of which the kernel has `counted`
+/// some. One to a port that only serves metrics is a scrape even if it is older than the count.
+fn are_all_scrapes(ports: &[u16], counted: u32, only_serves_metrics: impl Fn(u16) -> bool) -> bool {
+    ports.iter().copied().all(only_serves_metrics) || ports.len() <= counted as usize
 }
 
 #[cfg(test)]
@@ -48,11 +61,26 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn counted_scrapes_do_not_hide_an_older_client() {
+        for (ports, counted, expected) in [
+            (&[][..], 0, true),
+            (&[9090, 9090], 0, true),
+            (&[8080], 0, false),
+            (&[8080], 1, true),
+            (&[8080, 9090], 1, false),
+            (&[8080, 9090], 2, true),
+        ] {
+            assert_eq!(are_all_scrapes(ports, counted, |port| port == 9090), expected, "{ports:?}, {counted}");
+        }
+    }
+
     #[tokio::test]
     async fn finds_connections_that_are_older_than_the_count() {
         let mut clients = Clients::default();
         let mut answer = async || loop {
-            let found = clients.are_connected(Path::new("/proc"), std::process::id(), Connections::default());
+            let found =
+                clients.are_connected(Path::new("/proc"), std::process::id(), Connections::default(), |_| false);
             if let Some(are) = found.expect("readable") {
                 return are;
             }

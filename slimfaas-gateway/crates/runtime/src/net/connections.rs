@@ -12,12 +12,12 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// Counts the inbound connections in the network namespace of a process. `proc` is the host's procfs.
+/// Returns the local port of each inbound connection in the network namespace of a process. `proc` is the host's procfs.
 ///
 /// # Errors
 ///
 /// Fails if the socket table cannot be read, for example because the process has exited.
-pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
+pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
     let mut open = Vec::new();
     let mut served = BTreeSet::new();
     each_socket(proc, &process.to_string(), |port, state, _| {
@@ -27,7 +27,8 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<usize> {
             open.push(port);
         }
     })?;
-    Ok(open.iter().filter(|port| served.contains(port)).count())
+    open.retain(|port| served.contains(port));
+    Ok(open)
 }
 
 /// Counts the TCP sockets in the network namespace of a process, including listeners. This is much cheaper than
@@ -116,7 +117,7 @@ mod tests {
         fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
         let check = |rows: &[&str], expected| {
             fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
-            assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), expected, "{rows:?}");
+            assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), vec![0x1F90; expected], "{rows:?}");
         };
         check(&[], 0);
         check(&[server], 0);
@@ -141,7 +142,7 @@ mod tests {
         assert_eq!(to_port(address.port()).expect("readable"), 0);
         let client = std::net::TcpStream::connect(address).expect("accepted");
         assert_eq!(to_port(address.port()).expect("readable"), 1);
-        assert!(to_servers_of(Path::new("/proc"), std::process::id()).expect("readable") > 0);
+        assert!(to_servers_of(Path::new("/proc"), std::process::id()).expect("readable").contains(&address.port()));
         drop(client);
     }
 }

@@ -81,6 +81,13 @@ pub struct PodAccess {
     pub call_ports: Vec<u16>,
 }
 
+impl PodAccess {
+    /// Returns whether a port serves metrics and receives no calls.
+    pub fn only_serves_metrics(&self, port: u16) -> bool {
+        self.scrape_ports.contains(&port) && !self.call_ports.contains(&port)
+    }
+}
+
 /// A pod that may be frozen when its function is not needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Freezable {

@@ -29,7 +29,7 @@ monitoring:
 extraEnv: []
 
 resources:
-  requests: {cpu: 10m, memory: 32Mi}
+  requests: {cpu: 100m, memory: 32Mi}
   limits: {memory: 256Mi}
 
 priorityClassName: system-node-critical

@@ -54,7 +54,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [BPF, PERFMON, NET_ADMIN]}
           resources:
-            requests: {cpu: 10m, memory: 32Mi}
+            requests: {cpu: 100m, memory: 32Mi}
             limits: {memory: 256Mi}
           volumeMounts:
             - {name: cgroup, mountPath: /host/cgroup, readOnly: true, mountPropagation: HostToContainer}

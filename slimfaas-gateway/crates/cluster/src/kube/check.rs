@@ -7,6 +7,7 @@ mod functions;
 mod installation;
 mod permissions;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -186,6 +187,17 @@ fn namespace(object: &Value) -> &str {
 
 fn typed<T: DeserializeOwned>(object: &Value) -> Option<T> {
     T::deserialize(object).ok()
+}
+
+fn is_function(object: &Value) -> bool {
+    matches!(text(&object["kind"]), "Deployment" | "StatefulSet")
+        && annotations::is_function(&ours(&object["spec"]["template"]))
+}
+
+/// Returns the `SlimFaas/…` annotations of an object or a template.
+fn ours(object: &Value) -> BTreeMap<String, String> {
+    let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
+    all.filter(|(key, _)| annotations::is_ours(key)).map(|(key, value)| (key.clone(), text(value).to_owned())).collect()
 }
 
 /// Returns the pod template of a Deployment, a StatefulSet or a DaemonSet.

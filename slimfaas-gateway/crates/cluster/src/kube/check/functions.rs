@@ -1,6 +1,6 @@
 //! Examines functions, jobs and their Services with the gateway's own rules, and finds annotations that it would not see.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -16,7 +16,7 @@ use slimfaas_table::view::Function;
 
 use super::Severity::{Error, Warning};
 use super::installation::{agents, exposing_service, services_of};
-use super::{Examination, Finding, ScalerRules, finding, items, namespace, template, text, typed};
+use super::{Examination, Finding, ScalerRules, finding, is_function, items, namespace, ours, template, text, typed};
 use crate::kube::Uid;
 use crate::kube::autoscalers::AutoscalerFacts;
 use crate::kube::index::Index;
@@ -64,17 +64,6 @@ pub(super) fn examine(all: &Examination, rules: ScalerRules, findings: &mut Vec<
     }
     let namespaces: BTreeSet<&str> = all.objects.iter().filter(|object| is_function(object)).map(namespace).collect();
     namespaces.into_iter().map(|namespace| examine_namespace(all, namespace, rules, findings)).sum()
-}
-
-pub(super) fn is_function(object: &Value) -> bool {
-    matches!(text(&object["kind"]), "Deployment" | "StatefulSet")
-        && annotations::is_function(&ours(&object["spec"]["template"]))
-}
-
-/// Returns the `SlimFaas/…` annotations of an object or a template.
-fn ours(object: &Value) -> BTreeMap<String, String> {
-    let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
-    all.filter(|(key, _)| annotations::is_ours(key)).map(|(key, value)| (key.clone(), text(value).to_owned())).collect()
 }
 
 /// Explains why the other rules cannot read an object, or find its annotations.

@@ -11,7 +11,7 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::visibility::Trust;
 
 use super::Severity::{Error, Warning};
-use super::{Examination, Finding, finding, items, namespace, template, text, typed};
+use super::{Examination, Finding, finding, is_function, items, namespace, template, text, typed};
 use crate::kube::OwnPod;
 use crate::kube::services::ServiceFacts;
 
@@ -147,7 +147,7 @@ pub(super) fn examine(all: &Examination, findings: &mut Vec<Finding>) {
 }
 
 fn is_internal_proxy(all: &Examination, object: &Value) -> Option<bool> {
-    let has_function = |other: &Value| namespace(other) == namespace(object) && super::functions::is_function(other);
+    let has_function = |other: &Value| namespace(other) == namespace(object) && is_function(other);
     let template = template(object)?;
     let (metadata, pod) = (template.metadata?, template.spec?);
     let (labels, pod_annotations) = (metadata.labels.unwrap_or_default(), metadata.annotations.unwrap_or_default());

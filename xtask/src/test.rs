@@ -8,15 +8,16 @@ mod steps;
 mod suites;
 mod targets;
 
+use std::cell::LazyCell;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use clap::Args;
 use clap::builder::PossibleValuesParser;
-use xtask::binaries::all_binaries;
+use clap::{Args, ValueEnum};
+use xtask::binaries::{Build, agent_binary, all_binaries, connector_binary, gateway_binary};
 use xtask::cargo::{BINARY, cargo, in_repository, repository, target_dir};
 use xtask::packages::{self, path_variable};
-use xtask::{dist, interrupts, tools};
+use xtask::{interrupts, tools};
 
 pub(crate) use self::steps::REQUIRE;
 use self::steps::{Step, Steps};
@@ -41,15 +42,32 @@ pub(crate) struct TestOptions {
     /// Run every check and suite, as CI does; takes about 50 minutes on two cores after `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,
-    /// Run the long tests, for some hours: many seeds, fuzzing, ignored tests, the `dist` build, security advisories
-    #[arg(long, conflicts_with = "suites")]
-    soak: bool,
+    /// Run the long tests: these parts, or all of them, which takes more than eight hours on two cores
+    #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "suites")]
+    soak: Option<Vec<SoakPart>>,
     /// Run only these black-box suites
     #[arg(value_parser = PossibleValuesParser::new(SUITES))]
     suites: Vec<String>,
     /// Further arguments for cargo-nextest, such as parts of test names
     #[arg(last = true, requires = "suites")]
     nextest: Vec<String>,
+}
+
+/// A part of `--soak`. Parts are independent of each other.
+#[derive(Clone, Copy, ValueEnum)]
+enum SoakPart {
+    /// Security advisories of all dependencies
+    Advisories,
+    /// Every image of the Dockerfile
+    Docker,
+    /// libFuzzer, for five minutes per target
+    Fuzzing,
+    /// 2,000 simulated clusters
+    Simulation,
+    /// The black-box suites at greater lengths, against the `dist` build
+    Suites,
+    /// The `#[ignore]` tests, against the `dist` build
+    Ignored,
 }
 
 /// Returns whether everything passed.
@@ -60,8 +78,8 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     let steps = Steps::new();
     if options.all {
         all(&steps, &targets)?;
-    } else if options.soak {
-        soak(&steps, &targets)?;
+    } else if let Some(parts) = &options.soak {
+        soak(&steps, &targets, if parts.is_empty() { SoakPart::value_variants() } else { parts })?;
     } else if options.suites.is_empty() {
         quick(&steps, &targets);
     } else {
@@ -152,20 +170,30 @@ fn book_and_workflows(step: &Step) -> Result<()> {
     step.check(tool("actionlint")?.args(files.iter().filter(|file| file.starts_with(".github/workflows/"))))
 }
 
-fn soak(steps: &Steps, targets: &Targets) -> Result<()> {
+fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
     let runner = SuiteRunner::new()?;
-    steps.run("advisories", |step| deny(step, &["advisories"]));
-    steps.run("Dockerfile", docker_images);
-    steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets));
-    steps.run("simulation", |step| step.check(simulation().args(["--seeds", SOAK_SEEDS])));
-    let gateway = steps.run("dist build", |_| {
-        dist::build("slimfaas-agent")?;
-        dist::build("slimfaas-kafka")?;
-        dist::build("slimfaas")
+    let gateway = LazyCell::new(|| {
+        steps.run("dist build", |_| {
+            agent_binary(Build::Dist)?;
+            connector_binary(Build::Dist)?;
+            gateway_binary(Build::Dist)
+        })
     });
-    if let Some(gateway) = gateway {
-        steps.run("long suites", |step| runner.soak(step, &gateway, "--filterset=package(slimfaas-tests)"));
-        steps.run("ignored tests", |step| runner.soak(step, &gateway, "--run-ignored=only"));
+    let suites = |name, selection| {
+        let gateway = gateway.as_ref()?;
+        steps.run(name, |step| runner.soak(step, gateway, selection))
+    };
+    for part in parts {
+        match part {
+            SoakPart::Advisories => steps.run("advisories", |step| deny(step, &["advisories"])),
+            SoakPart::Docker => steps.run("Dockerfile", docker_images),
+            SoakPart::Fuzzing => steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets)),
+            SoakPart::Simulation => {
+                steps.run("simulation", |step| step.check(simulation().args(["--seeds", SOAK_SEEDS])))
+            }
+            SoakPart::Suites => suites("long suites", "--filterset=package(slimfaas-tests)"),
+            SoakPart::Ignored => suites("ignored tests", "--run-ignored=only"),
+        };
     }
     Ok(())
 }

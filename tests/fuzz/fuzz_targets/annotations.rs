@@ -1,4 +1,6 @@
 //! The libFuzzer entry point of [`slimfaas_fuzz::annotations`].
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| _ = slimfaas_fuzz::annotations::check(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    _ = slimfaas_fuzz::annotations::check(input);
+});

@@ -120,7 +120,10 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     steps.run("dependencies", |step| deny(step, &["bans", "licenses", "sources"]));
     steps.run("book, links and workflows", book_and_workflows);
     let completed = std::thread::scope(|scope| {
-        scope.spawn(|| steps.run_in_background("documentation", documentation));
+        scope.spawn(|| {
+            steps.run_in_background("documentation", documentation);
+            steps.run_in_background("fuzz targets", |step| check_fuzz_targets(step, &targets.fuzz_targets))
+        });
         let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
         steps.run("build and lints", |step| step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE)))?;
         steps.run("unit tests", |step| {
@@ -151,13 +154,25 @@ fn long_simulation(step: &Step) -> Result<()> {
 }
 
 fn documentation(step: &Step) -> Result<()> {
-    let mut docs = cargo(&["doc", WORKSPACE, "--no-deps", "--document-private-items", "--keep-going"]);
-    // A separate directory, because Cargo's lock on the shared one would block the suites.
-    docs.arg("--target-dir").arg(target_dir().join("rustdoc"));
-    // Nothing is linked, so this overrides the build script that compiles librdkafka for minutes.
-    let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
-    docs.arg(format!("--config=target.{}.rdkafka.rustc-link-lib=[]", host.trim()));
+    let mut docs = without_linking(&["doc", "--no-deps", "--document-private-items", "--keep-going"])?;
     step.check(docs.env("RUSTDOCFLAGS", "--deny warnings"))
+}
+
+/// Checks that the entry points of libFuzzer compile, which only `--soak` runs.
+fn check_fuzz_targets(step: &Step, targets: &[String]) -> Result<()> {
+    let mut check = without_linking(&["check", "--features=slimfaas-fuzz/libfuzzer"])?;
+    step.check(check.args(targets.iter().flat_map(|target| ["--bin", target])))
+}
+
+/// Returns a Cargo command for the workspace that links nothing, and can run beside the builds.
+fn without_linking(arguments: &[&str]) -> Result<Command> {
+    let mut command = cargo(arguments);
+    // A separate directory, because Cargo's lock on the shared one would block the suites.
+    command.arg(WORKSPACE).arg("--target-dir").arg(target_dir().join("rustdoc"));
+    // Overrides the build script that compiles librdkafka for minutes.
+    let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
+    command.arg(format!("--config=target.{}.rdkafka.rustc-link-lib=[]", host.trim()));
+    Ok(command)
 }
 
 fn book_and_workflows(step: &Step) -> Result<()> {

@@ -359,7 +359,7 @@ impl Command {
     }
 
     /// Returns the request that the command stores.
-    pub(crate) fn enqueued(&mut self) -> Option<&mut Enqueue> {
+    pub fn enqueued(&mut self) -> Option<&mut Enqueue> {
         match self {
             Self::Enqueue(enqueue)
             | Self::Submit { enqueue, .. }

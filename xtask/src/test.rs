@@ -1,9 +1,10 @@
 //! `cargo xtask test`: the checks and tests at three depths. `docs/internals/testing.md` describes them.
 //!
 //! `targets` assigns every Cargo target to a step, `suites` runs the black-box suites, `steps` counts the results,
-//! and `audit` verifies that no test was left out.
+//! `cgroup` shares the CPUs with the test cluster, and `audit` verifies that no test was left out.
 
 mod audit;
+mod cgroup;
 mod steps;
 mod suites;
 mod targets;

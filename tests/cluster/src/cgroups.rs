@@ -18,6 +18,8 @@ use super::layout::{ClusterNode, NAME};
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 /// Maximum wait for killed processes, which may have to write back open files.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Twice the default CPU weight, in cgroup v1 and v2: the control plane and all nodes share it, beside other suites.
+const CPU_WEIGHT: [(&str, &str); 2] = [("cpu.shares", "2048"), ("cpu.weight", "200")];
 
 /// The cluster's group in each hierarchy.
 fn groups(kinds: &str) -> Vec<PathBuf> {
@@ -31,9 +33,11 @@ pub(crate) fn tracking_group() -> Result<PathBuf> {
     first.context("cgroup version 2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified")
 }
 
-/// The group of the control plane's and the nodes' own processes. Containers are in the nodes' groups.
-pub(crate) fn system_group() -> Result<PathBuf> {
-    Ok(tracking_group()?.join("system"))
+/// The groups of the control plane's and the nodes' own processes: that of a version 1 CPU controller, if there is
+/// one, and then that in the version 2 tree. Containers are in the nodes' groups.
+pub(crate) fn system_groups() -> Result<Vec<PathBuf>> {
+    let cpu = groups("cgroup").into_iter().filter(|group| group.join("cpu.shares").is_file());
+    Ok(cpu.chain([tracking_group()?]).map(|group| group.join("system")).collect())
 }
 
 /// Fails if this process cannot create cgroups.
@@ -54,11 +58,16 @@ pub(crate) fn create(nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result
                 .with_context(|| format!("cannot create {}", group.display()))?;
         }
     }
-    fs::create_dir_all(tracking.join("system"))?;
+    system_groups()?.iter().try_for_each(fs::create_dir_all)?;
     for group in [tracking.parent().unwrap_or(&tracking), &tracking] {
         // The kubelet reports controllers that are missing.
         for controller in fs::read_to_string(group.join("cgroup.controllers")).unwrap_or_default().split_whitespace() {
             let _unavailable = fs::write(group.join("cgroup.subtree_control"), format!("+{controller}"));
+        }
+    }
+    for group in groups("cgroup,cgroup2") {
+        for (file, weight) in CPU_WEIGHT.iter().filter(|(file, _)| group.join(file).is_file()) {
+            fs::write(group.join(file), weight).with_context(|| format!("cannot set {file} of {}", group.display()))?;
         }
     }
     Ok(())

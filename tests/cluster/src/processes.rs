@@ -68,14 +68,18 @@ pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<
     let log = File::options().create(true).append(true).open(log_file(dir, name));
     let log = log.with_context(|| format!("cannot open the log of {name}"))?;
     let mut shell = Command::new("setsid");
-    shell.args(["sh", "-ec", JOIN_GROUP]).arg(cgroups::system_group()?).args(command).current_dir("/");
+    for group in cgroups::system_groups()? {
+        shell.args(["sh", "-ec", JOIN_GROUP]).arg(group);
+    }
+    shell.args(command).current_dir("/");
     let child = shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
     let id = child.with_context(|| format!("cannot start {name}"))?.id();
     let start = start_time(id).with_context(|| format!("{name} ended: {}", last_lines(dir, name)))?;
     let process = ClusterProcess { id, start, command: command.to_vec() };
     fs::write(record_file(dir, name), serde_json::to_string(&process)?)?;
     // From then on, `down` finds it.
-    while !fs::read_to_string(format!("/proc/{id}/cgroup")).unwrap_or_default().contains(NAME) {
+    let is_tracked = |line: &str| line.starts_with("0::") && line.contains(NAME);
+    while !fs::read_to_string(format!("/proc/{id}/cgroup")).unwrap_or_default().lines().any(is_tracked) {
         ensure!(process.is_alive(), "{name} ended: {}", last_lines(dir, name));
         std::thread::sleep(POLL);
     }

@@ -8,6 +8,7 @@ use xtask::cargo::{BINARY, in_repository};
 use xtask::ebpf;
 use xtask::tools;
 
+use super::cgroup::CpuCgroup;
 use super::steps::{Step, wrap};
 use super::targets::{E2E, KERNEL};
 use super::{CLIPPY, WORKSPACE, debug_binary, linted};
@@ -34,12 +35,13 @@ const SOAK: &[(&str, &str)] = &[
 
 pub(super) struct SuiteRunner {
     nextest: PathBuf,
+    _cgroup: Option<CpuCgroup>,
 }
 
 impl SuiteRunner {
     /// Fails if cargo-nextest is not installed.
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { nextest: tools::prebuilt("cargo-nextest")? })
+        Ok(Self { nextest: tools::prebuilt("cargo-nextest")?, _cgroup: CpuCgroup::enter() })
     }
 
     /// Runs `suites` together, against `gateway` and the binaries beside it. `arguments` are passed to nextest.

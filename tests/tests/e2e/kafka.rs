@@ -24,7 +24,7 @@ log.dirs=/tmp/data
 initial.broker.registration.timeout.ms=600000
 END
 "$0" kafka.tools.StorageTool format -t MkU3OEVBNTcwNTJENDM2Qg -c /tmp/server.properties
-exec "$0" kafka.Kafka /tmp/server.properties
+KAFKA_LOG_LEVEL=info exec "$0" kafka.Kafka /tmp/server.properties
 "#;
 
 #[test]

@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use xtask::terminal::line;
-use xtask::{ebpf, tools};
+use xtask::tools;
 
 use crate::test;
 
 /// Returns whether everything passed.
 pub(crate) fn run() -> Result<bool> {
     let start = Instant::now();
-    install_tools()?;
+    tools::install_all()?;
     line(&format!("installed the tools in {} s", start.elapsed().as_secs()));
     // A child process, because the suites read these settings from the environment.
     let mut command = Command::new(std::env::current_exe()?);
@@ -22,10 +22,4 @@ pub(crate) fn run() -> Result<bool> {
         }
     }
     Ok(command.args(["test", "--all"]).status().context("cannot run the tests")?.success())
-}
-
-/// Installs everything that `cargo xtask test --all` needs.
-pub(crate) fn install_tools() -> Result<()> {
-    tools::install_all()?;
-    ebpf::install_toolchain()
 }

@@ -45,7 +45,7 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
 
 /// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian. Elsewhere the tests
 /// that need them report what is missing.
-pub fn install_toolchain() -> Result<()> {
+pub(crate) fn install_toolchain() -> Result<()> {
     if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
         return Ok(());
     }
@@ -95,10 +95,11 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
     if linker.is_file() {
         return Ok(linker);
     }
-    progress(&format!("installing bpf-linker {VERSION} for LLVM {llvm}; takes a few minutes"));
+    progress(&format!("installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"));
     let build = root.join("build");
     let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION, "--no-default-features"]);
-    command.args(["--features", &format!("llvm-{llvm}"), "--root"]).arg(&root);
+    // The linker spends its time in LLVM, which is prebuilt.
+    command.args(["--debug", "--features", &format!("llvm-{llvm}"), "--root"]).arg(&root);
     command.env("LLVM_PREFIX", toolchain::llvm_prefix(llvm)).env("CARGO_TARGET_DIR", &build);
     run(&mut command).with_context(|| {
         format!(

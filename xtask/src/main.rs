@@ -84,7 +84,7 @@ fn run(command: XtaskCommand) -> Result<bool> {
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
         XtaskCommand::Ci => ci::run(),
-        XtaskCommand::Tools => ci::install_tools().map(|()| true),
+        XtaskCommand::Tools => xtask::tools::install_all().map(|()| true),
         XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
         XtaskCommand::Sim(arguments) => arguments.run(test::simulation()),

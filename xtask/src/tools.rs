@@ -64,6 +64,17 @@ pub fn prebuilt(name: &str) -> Result<PathBuf> {
 
 /// Installs all tools that are missing or outdated.
 pub fn install_all() -> Result<()> {
+    // Go's compiler uses the CPUs while the package managers wait for the network and the disk.
+    std::thread::scope(|scope| {
+        let downloads = scope.spawn(install_packages);
+        for (name, module, package) in GO_TOOLS {
+            install_go(name, &repository().join("xtask/tools").join(module), package)?;
+        }
+        downloads.join().expect("the installation does not panic")
+    })
+}
+
+fn install_packages() -> Result<()> {
     // Only root can install packages. Without them, the tests that need them report what is missing.
     if rustix::process::geteuid().is_root() {
         packages::install("the crash, hostile, dashboard and kafka suites", || {
@@ -81,13 +92,11 @@ pub fn install_all() -> Result<()> {
         line(&format!("{name}: {}", prebuilt(name)?.display()));
     }
     let sources = repository().join("xtask/tools");
-    for (name, module, package) in GO_TOOLS {
-        install_go(name, &sources.join(module), package)?;
-    }
     install("axe.js", &sources.join("axe"), install_axe)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
     install("python-applications", &sources.join("applications"), install_applications)?;
-    install("wstest", &sources.join("autobahn"), build_autobahn).map(drop)
+    install("wstest", &sources.join("autobahn"), build_autobahn)?;
+    crate::ebpf::install_toolchain()
 }
 
 /// Installs the accessibility checker axe-core as the single file `script`.
@@ -103,7 +112,8 @@ fn install_axe(script: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes.
+/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes. It logs to standard error
+/// if `KAFKA_LOG_LEVEL` is set.
 fn install_kafka(binary: &Path) -> Result<()> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
     let jars = dir()?.join("kafka.jars");
@@ -113,7 +123,8 @@ fn install_kafka(binary: &Path) -> Result<()> {
     let mut maven = Command::new("mvn");
     maven.args(["--quiet", "--batch-mode", COPY]).arg(format!("-DoutputDirectory={}", jars.display()));
     run(maven.arg("--file").arg(repository().join("xtask/tools/kafka/pom.xml")))?;
-    let script = format!("#!/bin/sh\nexec java $KAFKA_OPTS -cp '{}/*' \"$@\"\n", jars.display());
+    let logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=${KAFKA_LOG_LEVEL:-off}";
+    let script = format!("#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n", jars.display());
     fs::write(binary, script)?;
     fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     Ok(())

@@ -71,6 +71,10 @@ fn run_client(gateway: SocketAddr, mut random: Random, end: Instant) -> Result<V
         ensure!(matches!(answer.status, 202 | 413 | 429), "{}{}", answer.head, answer.text());
         answers.push((answer.status, answer.header(ID).map(str::to_owned)));
         if answer.header("connection") == Some("close") {
+            // After a graceful close the kernel goes on sending the body. On a busy machine a client would then hold
+            // several connections, and exhaust their budget, which makes the gateway evict idle ones.
+            socket2::SockRef::from(connection.stream()).set_linger(Some(Duration::ZERO))?;
+            drop(connection);
             connection = Connection::open(gateway)?;
         }
         if answer.status != 202 {

@@ -268,6 +268,14 @@ impl Gateway {
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 
+    /// Fails if [`Self::peak_memory`] has grown by 32 MiB or more from `before`. The total depends on the build: an
+    /// unoptimized one has 60 MiB of resident code.
+    pub fn ensure_little_memory_growth(&self, before: u64) -> Result<()> {
+        let growth = self.peak_memory()?.saturating_sub(before);
+        ensure!(growth < 32 * 1024, "the peak memory grew by {growth} KiB");
+        Ok(())
+    }
+
     /// File descriptors that the process has open.
     pub fn open_files(&self) -> Result<usize> {
         Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
@@ -286,12 +294,26 @@ impl Gateway {
 
     /// Returns the CPU time of the process, excluding threads that have exited.
     pub fn cpu_time(&self) -> Result<Duration> {
-        let mut nanos = 0;
+        self.schedstat(0).map(Duration::from_nanos)
+    }
+
+    /// Returns how often the threads of the process were scheduled, excluding those that have exited.
+    pub fn timeslices(&self) -> Result<u64> {
+        self.schedstat(2)
+    }
+
+    /// Sums one field of `schedstat` over all threads.
+    fn schedstat(&self, field: usize) -> Result<u64> {
+        let mut sum = 0;
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.pid()))? {
-            let times = std::fs::read_to_string(thread?.path().join("schedstat"))?;
-            nanos += times.split(' ').next().context("no schedstat")?.parse::<u64>()?;
+            let thread = thread?.path();
+            let fields = match std::fs::read_to_string(thread.join("schedstat")) {
+                Err(_exited) if !thread.exists() => continue,
+                fields => fields?,
+            };
+            sum += fields.split_whitespace().nth(field).context("no schedstat")?.parse::<u64>()?;
         }
-        Ok(Duration::from_nanos(nanos))
+        Ok(sum)
     }
 }
 

@@ -216,6 +216,8 @@ fn processes_in(dir: &Path) -> Vec<String> {
 
 #[test]
 fn no_process_outlives_the_gateway() -> Result<()> {
+    // Under `nohup` the gateway would inherit an ignored SIGHUP. A handler is not inherited.
+    signal_hook::flag::register(signal_hook::consts::SIGHUP, std::sync::Arc::default())?;
     for signal in [Signal::INT, Signal::HUP, Signal::KILL] {
         let project = Project::new()?;
         let (mut gateway, address) = project.serve("-- sh -c 'setsid sleep 600 & slimfaas example-function; true'")?;

@@ -14,8 +14,6 @@ use super::nodes::{Nodes, wait_voters};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
-/// Maximum resident memory in KiB; a gateway that buffered a body would exceed it.
-const MEMORY_KIB_MAX: u64 = 64 * 1024;
 
 fn gateway<'a>(function: SocketAddr, dir: &Scratch) -> Fixed<'a> {
     let configuration = json!({"DefaultAsync": {"HttpTimeout": 30, "TimeoutRetries": [1], "HttpStatusRetries": [500]}});
@@ -68,6 +66,7 @@ fn begin_chunks(gateway: &Gateway, bytes: &[u8]) -> Result<Connection> {
 fn a_large_body_is_streamed_both_ways() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = gateway(backend.address, &dir).start_ready()?;
+    let before = gateway.peak_memory()?;
     let body = content(48 * MIB);
     let answer = client::post(gateway.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
@@ -76,8 +75,7 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     assert_eq!(delivered.header("slimfaas-element-id"), answer.header("slimfaas-element-id"));
     assert!(delivered.body == body, "another body");
     until_no_files(&dir)?;
-    let peak = gateway.peak_memory()?;
-    assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
+    gateway.ensure_little_memory_growth(before)?;
     // Another task updates the counter.
     gateway.wait_for_metric("slimfaas_bodies_uploaded_total", &[], 1)?;
     gateway.wait_for_metric("slimfaas_bodies_bytes", &[], 0)?;
@@ -206,6 +204,7 @@ fn delivers_a_body_accepted_by_a_killed_peer() -> Result<()> {
     for gateway in others.iter().chain([&receiver]) {
         wait_voters(gateway, 3)?;
     }
+    let before = [others[0].peak_memory()?, others[1].peak_memory()?];
     let body = content(16 * MIB + 3);
     let answer = client::post(receiver.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
@@ -213,10 +212,9 @@ fn delivers_a_body_accepted_by_a_killed_peer() -> Result<()> {
     drop(receiver);
     let backend = Backend::start_at(function, |_| ok("done"))?;
     assert!(requests(&backend, 1)?[0].body == body, "another body");
-    for gateway in &others {
+    for (gateway, before) in others.iter().zip(before) {
         gateway.wait_for_metric("slimfaas_bodies", &[], 0)?;
-        let peak = gateway.peak_memory()?;
-        assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
+        gateway.ensure_little_memory_growth(before)?;
     }
     Ok(())
 }

@@ -142,6 +142,7 @@ fn rejects_ambiguous_framing() -> Result<()> {
 #[test]
 fn rejects_oversized_metadata() -> Result<()> {
     let (gateway, _backend) = start()?;
+    let before = gateway.peak_memory()?;
     let line = |target: &str| format!("GET /function/f/{target} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n");
     let many: String = (0..200).map(|number| format!("X-{number}: a\r\n")).collect();
     check(&gateway, "200 headers", (line("x") + &many + "\r\n").as_bytes(), &[431]);
@@ -158,6 +159,5 @@ fn rejects_oversized_metadata() -> Result<()> {
     let trailers: String = (0..4096).map(|number| format!("X-{number}: {}\r\n", "a".repeat(64))).collect();
     let trailers = format!("0\r\n{trailers}\r\n");
     check(&gateway, "trailers", &post("Transfer-Encoding: chunked\r\n", &trailers), &[400]);
-    assert!(gateway.peak_memory()? < 64 * 1024, "{} KiB", gateway.peak_memory()?);
-    Ok(())
+    gateway.ensure_little_memory_growth(before)
 }

@@ -145,10 +145,13 @@ fn an_idle_gateway_does_not_spin() -> Result<()> {
     let gateway = example(&["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"3600\""])?;
     gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
     // Startup and contention only add CPU time, so one quiet second shows that the gateway does not spin.
-    eventually("a second with less than 4 ms of CPU time", LIMIT, || {
-        let before = gateway.cpu_time()?;
+    // Its timers fire about 40 times a second in any build. A loop that never sleeps shows in the CPU time instead.
+    eventually("a second with less than 60 timeslices and 20 ms of CPU time", LIMIT, || {
+        let (timeslices, cpu) = (gateway.timeslices()?, gateway.cpu_time()?);
         std::thread::sleep(Duration::from_secs(1));
-        Ok((gateway.cpu_time()?.saturating_sub(before) < Duration::from_millis(4)).then_some(()))
+        // The sums fall when a thread exits.
+        let used = gateway.timeslices()?.checked_sub(timeslices).zip(gateway.cpu_time()?.checked_sub(cpu));
+        Ok(used.filter(|(timeslices, cpu)| *timeslices < 60 && *cpu < Duration::from_millis(20)).map(drop))
     })
 }
 

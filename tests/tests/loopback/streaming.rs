@@ -13,7 +13,6 @@ use super::gateway::{Fixed, Gateway, start_example};
 
 /// Body size in bytes; it overflows a signed 32-bit length.
 const BIG: u64 = 2 * 1024 * 1024 * 1024;
-const MEMORY_KIB_MAX: u64 = 64 * 1024;
 
 fn start_gateway(function: SocketAddr) -> Result<Gateway> {
     let annotations = json!({ "SlimFaas/Configuration": r#"{"DefaultSync":{"HttpTimeout":3600}}"# });
@@ -70,6 +69,7 @@ fn a_request_body_streams_before_it_ends() -> Result<()> {
 fn two_gibibytes_come_down_in_little_memory() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
     let gateway = start_gateway(function.address)?;
+    let before = gateway.peak_memory()?;
     let mut connection = Connection::open(gateway.address)?;
     connection
         .send(format!("GET /function/f/download?bytes={BIG} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"))?;
@@ -77,15 +77,14 @@ fn two_gibibytes_come_down_in_little_memory() -> Result<()> {
     assert_eq!((status_of(&head)?, header(&head, "content-length")), (200, Some(BIG.to_string().as_str())));
     connection.skip(BIG)?;
     assert_eq!(connection.rest()?, b"", "more than the whole body");
-    let peak = gateway.peak_memory()?;
-    assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
-    Ok(())
+    gateway.ensure_little_memory_growth(before)
 }
 
 #[test]
 fn two_gibibytes_go_up_in_little_memory() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
     let gateway = start_gateway(function.address)?;
+    let before = gateway.peak_memory()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!("POST /function/f/upload HTTP/1.1\r\nHost: h\r\nContent-Length: {BIG}\r\n\r\n"))?;
     let piece = vec![0; 1024 * 1024];
@@ -94,9 +93,7 @@ fn two_gibibytes_go_up_in_little_memory() -> Result<()> {
     }
     let answer = connection.answer()?;
     assert_eq!((answer.status, answer.text()), (200, format!("{{\"bytes\":{BIG}}}")));
-    let peak = gateway.peak_memory()?;
-    assert!(peak < MEMORY_KIB_MAX, "{peak} KiB");
-    Ok(())
+    gateway.ensure_little_memory_growth(before)
 }
 
 #[test]
@@ -104,11 +101,11 @@ fn a_slow_reader_does_not_fill_the_memory() -> Result<()> {
     const BYTES: u64 = 512 * 1024 * 1024;
     let (function, _scratch) = start_example("f")?;
     let gateway = start_gateway(function.address)?;
+    let before = gateway.peak_memory()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(format!("GET /function/f/download?bytes={BYTES} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
     assert_eq!(status_of(&connection.head()?)?, 200);
     std::thread::sleep(Duration::from_secs(2));
-    let peak = gateway.peak_memory()?;
-    assert!(peak < MEMORY_KIB_MAX, "{peak} KiB while the client does not read");
+    gateway.ensure_little_memory_growth(before)?;
     connection.skip(BYTES)
 }

@@ -72,8 +72,8 @@ fn one_of_fifty_hangs_and_the_others_do_not_notice() -> Result<()> {
 fn a_hundred_large_events_at_once_take_little_memory() -> Result<()> {
     const EVENTS: usize = 100;
     const BYTES: usize = 10 << 20;
-    /// Maximum resident memory in KiB. The bodies total 1000 MiB; each needs 64 KiB, plus a buffer per connection.
-    const MEMORY_KIB_MAX: u64 = 160 * 1024;
+    /// Maximum growth of memory in KiB. The bodies total 1000 MiB; each needs 64 KiB, plus a buffer per connection.
+    const MEMORY_KIB_MAX: u64 = 128 * 1024;
     let count = Backend::raw(|mut stream, head| {
         let length = slimfaas_tests::http1::header(head, "content-length").and_then(|length| length.parse().ok());
         let mut body = std::io::Read::take(&stream, length.unwrap_or(0));
@@ -119,6 +119,6 @@ fn a_hundred_large_events_at_once_take_little_memory() -> Result<()> {
         peak / 1024,
         before / 1024
     ));
-    ensure!(peak < MEMORY_KIB_MAX, "{peak} KiB");
+    ensure!(peak < before + MEMORY_KIB_MAX, "from {before} to {peak} KiB");
     Ok(())
 }

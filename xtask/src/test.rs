@@ -105,13 +105,20 @@ fn quick(steps: &Steps, targets: &Targets) {
     if built.is_none() {
         return;
     }
-    let gateway = path_variable(BINARY).unwrap_or_else(|| target_dir().join("debug/slimfaas"));
     std::thread::scope(|scope| {
         let simulate = |step: &Step| step.check(debug_binary("slimfaas-sim").args(["--seeds", QUICK_SEEDS]));
         scope.spawn(move || steps.run("simulation", simulate));
         steps.run("unit tests", |step| step.tests(&mut unit_tests(targets)));
     });
-    steps.run(LOOPBACK, |step| step.tests(cargo_test().args(loopback).env(BINARY, gateway)));
+    steps.run(LOOPBACK, |step| step.tests(&mut loopback_tests()));
+}
+
+/// Returns the command that runs the loopback suite against the debug build, unless [`BINARY`] names another.
+fn loopback_tests() -> Command {
+    let gateway = path_variable(BINARY).unwrap_or_else(|| target_dir().join("debug/slimfaas"));
+    let mut command = cargo_test();
+    command.args(["--test", LOOPBACK]).env(BINARY, gateway);
+    command
 }
 
 /// A superset of [`quick`]. CPU-bound steps whose results do not depend on time run while the suites wait.
@@ -131,6 +138,7 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
             step.tests(unit_tests(targets).arg(WORKSPACE))?;
             step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
         });
+        steps.run("loopback on the debug build", |step| step.tests(loopback_tests().arg(WORKSPACE)));
         let gateway = release.join().ok()??;
         steps.run("instructions per call", |step| {
             if packages::find("valgrind").is_none() {

@@ -10,6 +10,7 @@ mod suites;
 mod targets;
 
 use std::cell::LazyCell;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -203,9 +204,9 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             gateway_binary(Build::Dist)
         })
     });
-    let suites = |name, selection| {
+    let suites = |name, run: fn(&SuiteRunner, &Step, &Path) -> Result<()>| {
         let gateway = gateway.as_ref()?;
-        steps.run(name, |step| runner.soak(step, gateway, selection))
+        steps.run(name, |step| run(&runner, step, gateway))
     };
     for part in parts {
         match part {
@@ -215,8 +216,8 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             SoakPart::Simulation => {
                 steps.run("simulation", |step| step.check(simulation().args(["--seeds", SOAK_SEEDS])))
             }
-            SoakPart::Suites => suites("long suites", "--filterset=package(slimfaas-tests)"),
-            SoakPart::Ignored => suites("ignored tests", "--run-ignored=only"),
+            SoakPart::Suites => suites("long suites", SuiteRunner::run_long),
+            SoakPart::Ignored => suites("ignored tests", SuiteRunner::run_ignored),
         };
     }
     Ok(())

@@ -93,7 +93,7 @@ enum ClusterCommand {
     RunTests {
         /// Start metrics-server and KEDA, which the ignored tests need
         #[arg(long)]
-        soak: bool,
+        autoscalers: bool,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<OsString>,
     },
@@ -145,10 +145,10 @@ fn run(action: ClusterCommand) -> Result<bool> {
         }
         ClusterCommand::Release(options) => release::build(&options)?,
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
-        ClusterCommand::RunTests { soak, command } => {
+        ClusterCommand::RunTests { autoscalers, command } => {
             let mut tests = Command::new(&command[0]);
             tests.args(&command[1..]);
-            let addons = if soak { Addons::MetricsServerAndKeda } else { Addons::None };
+            let addons = if autoscalers { Addons::MetricsServerAndKeda } else { Addons::None };
             return run_with_cluster(&dir, tests, Build::Release, addons, TEST_NODES);
         }
     }

@@ -64,13 +64,22 @@ impl SuiteRunner {
         step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }
 
-    /// Runs the tests that `selection` chooses from the whole workspace, at the lengths of [`SOAK`].
-    pub(super) fn soak(&self, step: &Step, gateway: &Path, selection: &str) -> Result<()> {
+    /// Runs all suites at the lengths of [`SOAK`].
+    pub(super) fn run_long(&self, step: &Step, gateway: &Path) -> Result<()> {
+        step.tests(&mut on_a_cluster(step, &self.soak(gateway, "--filterset=package(slimfaas-tests)"), &[])?)
+    }
+
+    /// Runs the `#[ignore]` tests of the whole workspace at the lengths of [`SOAK`].
+    pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
+        step.tests(&mut on_a_cluster(step, &self.soak(gateway, "--run-ignored=only"), &["--autoscalers"])?)
+    }
+
+    fn soak(&self, gateway: &Path, selection: &str) -> Command {
         let mut tests = self.nextest(gateway);
         tests.args(["--profile=soak", selection]);
         tests.envs(SOAK.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none()));
         provide_ebpf_programs(&mut tests);
-        step.tests(&mut on_a_cluster(step, &tests, &["--soak"])?)
+        tests
     }
 
     fn nextest(&self, gateway: &Path) -> Command {

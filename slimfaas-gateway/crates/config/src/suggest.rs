@@ -9,8 +9,11 @@ pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
         return None;
     }
     let word = word.to_ascii_lowercase();
+    let length = word.chars().count();
     known
         .into_iter()
+        // The difference in length is a lower bound of the edit distance, which takes quadratic time.
+        .filter(|name| name.chars().count().abs_diff(length) <= tolerance(name))
         .map(|name| (strsim::levenshtein(&word, &name.to_ascii_lowercase()), name))
         .filter(|(distance, name)| *distance <= tolerance(name))
         .min_by_key(|(distance, _)| *distance)

@@ -14,3 +14,6 @@ jobs:
       - uses: actions/checkout@v4
       - run: cargo xtask tools
       - run: cargo xtask test --soak
+        env:
+          # A missing tool or privilege fails the run.
+          SLIMFAAS_REQUIRE: all

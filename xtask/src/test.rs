@@ -287,14 +287,14 @@ fn docker_images(step: &Step) -> Result<()> {
 
 /// Fuzzes each target for five minutes. New inputs accumulate in the target directory.
 fn fuzz(step: &Step, targets: &[String]) -> Result<()> {
-    if packages::output(&mut cargo(&["fuzz", "--version"])).is_err() {
-        return step.skip("cargo-fuzz is not installed: cargo install --locked cargo-fuzz");
-    }
+    let cargo_fuzz = tools::cargo_fuzz()?;
     let dir = target_dir().join("fuzzing");
     targets.iter().try_for_each(|target| {
         let found = dir.join(target);
         std::fs::create_dir_all(&found).with_context(|| format!("cannot create {}", found.display()))?;
-        let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer=none", "--features=libfuzzer"]);
+        let mut fuzz = in_repository(&cargo_fuzz);
+        // Optimized, with debug assertions. Sanitizers need a nightly compiler.
+        fuzz.args(["run", "--sanitizer=none", "--features=libfuzzer"]);
         fuzz.args(["--fuzz-dir=tests/fuzz", "--target-dir"]).arg(dir.join("build")).arg(target);
         step.check(fuzz.arg(found).arg(format!("tests/fuzz/corpus/{target}")).args(["--", "-max_total_time=300"]))
     })

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use crate::cargo::repository;
+use crate::cargo::{cargo, repository};
 use crate::packages::{self, build_go, run};
 use crate::terminal::{line, progress};
 
@@ -60,6 +60,14 @@ pub fn dir() -> Result<PathBuf> {
 /// Returns the path of a prebuilt tool such as `kubectl`, and installs it first if necessary.
 pub fn prebuilt(name: &str) -> Result<PathBuf> {
     prebuilt::install(&dir()?, name)
+}
+
+/// Returns the path of cargo-fuzz, and builds it first if necessary. Only `cargo xtask test --soak` needs it.
+pub fn cargo_fuzz() -> Result<PathBuf> {
+    let dir = dir()?;
+    let mut install = cargo(&["install", "cargo-fuzz@0.13.2", "--locked", "--debug", "--root"]);
+    run(install.arg(&dir).env_remove("CARGO_TARGET_DIR")).context("cannot install cargo-fuzz")?;
+    Ok(dir.join("bin/cargo-fuzz"))
 }
 
 /// Installs all tools that are missing or outdated.

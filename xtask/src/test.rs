@@ -44,7 +44,7 @@ pub(crate) struct TestOptions {
     /// Run every check and suite, as CI does; takes about 50 minutes on two cores after `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,
-    /// Run the long tests: these parts, or all of them, which takes more than eight hours on two cores
+    /// Run the long tests: these parts, or all of them, which takes several hours
     #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "suites")]
     soak: Option<Vec<SoakPart>>,
     /// Run only these black-box suites

@@ -50,15 +50,16 @@ fn history_says_why() -> Result<()> {
     assert_eq!(gateway.get("/status-function/fun/history")?.status, 404, "only for callers inside and administrators");
     assert_eq!(history(&gateway, "fun")?["State"], "Asleep");
 
-    // The function may be idle again before a busy machine gets to read its history.
+    // On a busy machine, the start may not be recorded yet, or the function may be idle again.
     let awake = eventually("the history of a recently called function", LIMIT, || {
         assert_eq!(gateway.get("/function/fun/hello/there")?.status, 200);
         let history = history(&gateway, "fun")?;
-        Ok(history["Reason"].as_str().is_some_and(|reason| reason.starts_with("Last request")).then_some(history))
+        let was_called = history["Reason"].as_str().is_some_and(|reason| reason.starts_with("Last request"));
+        let is_recorded = texts(&history).contains(&"Scaled from 0 to 1") && history["ColdStart"].is_object();
+        Ok((was_called && is_recorded).then_some(history))
     })?;
     assert_eq!(awake["State"], "Awake");
     assert_eq!(awake["Reason"], "Last request a few seconds ago. Sleeps in a few seconds unless called.");
-    assert!(texts(&awake).contains(&"Scaled from 0 to 1"), "{awake}");
     let parts = awake["ColdStart"]["Parts"].as_array().context("a cold start")?;
     let sum: f64 = parts.iter().filter_map(|part| part["Milliseconds"].as_f64()).sum();
     let total = awake["ColdStart"]["Milliseconds"].as_f64().context("a total")?;

@@ -375,7 +375,11 @@ impl ExplainInput<'_> {
         if self.replicas_requested <= decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
             return None;
         }
-        let needed_for = decision.needed_for?;
+        let mut needed_for = decision.needed_for?.saturating_sub(age);
+        // A decision made during a start includes the deadline for readiness, and is replaced only after readiness.
+        if self.replicas_ready >= self.replicas_requested && decision.reason != Reason::ExpectedCall {
+            needed_for = needed_for.min(decision.idle_timeout);
+        }
         // Calls to a function that is up cause no decision, and prolong the last one.
         let since_call = if self.in_flight > 0 || self.direct.is_in_use() {
             Some(Duration::ZERO)
@@ -383,7 +387,7 @@ impl ExplainInput<'_> {
             self.last_call.map(|call| call.age)
         };
         let by_call = since_call.and_then(|since| decision.idle_timeout.checked_sub(since));
-        Some(needed_for.saturating_sub(age).max(by_call.unwrap_or_default()))
+        Some(needed_for.max(by_call.unwrap_or_default()))
     }
 
     /// Returns a suffix such as ` 4 requests wait.`, or nothing.

@@ -140,6 +140,19 @@ fn says_why_it_is_up() {
 }
 
 #[test]
+fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
+    for (reason, text) in [
+        (Reason::WaitingRequests, "Was called. Sleeps in 5 min unless called."),
+        (Reason::Schedule, "Up because its schedule woke it. Sleeps in 5 min unless called."),
+        (Reason::RecentStart, "Up: it was woken or scaled up recently. Sleeps in 5 min unless called."),
+        // Only a forecast can outlast the inactivity timeout.
+        (Reason::ExpectedCall, "Up because a request usually comes at this time. Sleeps in 15 min unless called."),
+    ] {
+        check((1, 1), &decision(1, reason, Some(600 + 300)), |_| {}, (FunctionState::Awake, text));
+    }
+}
+
+#[test]
 fn says_what_a_start_waits_for() {
     use FunctionState::Starting;
     let wake = decision(1, Reason::WaitingRequests, Some(300));

@@ -93,11 +93,11 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
     report::line("| application | state | first byte, median | 99th percentile | MiB resident before → after |");
     let mut measured = Vec::new();
     for (name, command) in &applications {
+        if page_out == NEVER_PAGE_OUT {
+            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&fixture, name, command)?));
+        }
         fixture.apply(&application(name, command, 0)?.to_string())?;
         fixture.wait_known(name)?;
-        if page_out == NEVER_PAGE_OUT {
-            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&fixture, name)?));
-        }
         call(&fixture, name)?;
         let memory = memory(&fixture, name)?;
         measured.push((*name, memory, memory, Vec::new()));
@@ -125,16 +125,16 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
 }
 
 /// Median and 99th percentile of starts from zero.
-fn cold_starts(fixture: &Fixture, name: &str) -> Result<String> {
+fn cold_starts(fixture: &Fixture, name: &str, command: &[String]) -> Result<String> {
     let mut times = Vec::new();
-    for _ in 0..COLD_STARTS {
-        if fixture.replicas("deployment", name)? > 0 {
-            // While it is in use, the gateway would start it again.
-            wait_frozen(fixture, name)?;
-            fixture.kubectl(&["scale", "deployment", name, "--replicas=0"])?;
-        }
+    // A Deployment for each start: the gateway backs off when another client keeps scaling one to zero.
+    for start in 0..COLD_STARTS {
+        let name = format!("{name}-{start}");
+        fixture.apply(&application(&name, command, 0)?.to_string())?;
+        fixture.wait_known(&name)?;
+        times.push(call(fixture, &name)?);
+        fixture.kubectl(&["delete", "deployment", &name])?;
         wait("it has stopped", TIMEOUT, || Ok(fixture.list("pods", &format!("app={name}"))?.is_empty().then_some(())))?;
-        times.push(call(fixture, name)?);
     }
     let (median, slowest) = percentiles(&mut times);
     Ok(format!("{median:.0} ms | {slowest:.0} ms"))

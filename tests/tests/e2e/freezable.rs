@@ -88,7 +88,7 @@ pub(super) fn pod_of(fixture: &Fixture, name: &str) -> Result<Value> {
 
 /// Returns the manifests of an application that runs `command` from this machine's directories.
 pub(super) fn application(name: &str, command: &[String], replicas: u64) -> Result<Value> {
-    let binary = Path::new(command.last().filter(|_| name == "spring-boot").unwrap_or(&command[0]));
+    let binary = Path::new(command.last().filter(|last| last.ends_with(".jar")).unwrap_or(&command[0]));
     let own = binary.parent().context("a binary is in a directory")?.display().to_string();
     let dirs =
         ["/usr", "/lib", "/lib64", "/etc"].into_iter().chain([&*own].into_iter().filter(|own| *own != "/usr/bin"));

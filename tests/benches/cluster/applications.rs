@@ -22,6 +22,8 @@ const COLD_STARTS: usize = 5;
 const MANY_PODS: u64 = 30;
 /// Maximum startup time of a JVM on a busy machine.
 const START: Duration = Duration::from_secs(300);
+/// Maximum time to freeze a pod and page out its memory.
+const PAGE_OUT: Duration = Duration::from_secs(15);
 
 /// Returns the name and command of each application. The pods mount the binaries from this machine.
 fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
@@ -107,10 +109,7 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
         for (name, before, after, times) in &mut measured {
             wait_frozen(&fixture, name)?;
             if page_out == PAGE_OUT_AT_ONCE {
-                wait(&format!("the memory of {name} is paged out"), TIMEOUT, || {
-                    *after = memory(&fixture, name)?;
-                    Ok((after.0 * 2 <= before.0 && after.1 > 0).then_some(()))
-                })?;
+                *after = wait_paged_out(&fixture, name, before.0)?;
             }
             times.push(call(&fixture, name)?);
         }
@@ -122,6 +121,24 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
         report::line(format_args!("| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"));
     }
     Ok(())
+}
+
+/// Waits until at most half of `awake` KiB are resident, and returns the [`memory`] then.
+fn wait_paged_out(fixture: &Fixture, name: &str, awake: u64) -> Result<(u64, u64)> {
+    let mut began = Instant::now();
+    wait(&format!("the memory of {name} is paged out"), TIMEOUT, || {
+        let (resident, swapped) = memory(fixture, name)?;
+        if resident * 2 <= awake && swapped > 0 {
+            return Ok(Some((resident, swapped)));
+        }
+        // Pages that a probe uses stay resident until the pod is called and frozen again.
+        if began.elapsed() > PAGE_OUT {
+            report::line(format_args!("{name}: {resident} of {awake} KiB resident, {swapped} KiB swapped; retrying"));
+            call(fixture, name)?;
+            began = Instant::now();
+        }
+        Ok(None)
+    })
 }
 
 /// Median and 99th percentile of starts from zero.

@@ -17,6 +17,8 @@ use crate::test_util::disk::SimulatedDisk;
 /// Operations that the store acknowledged before the power failure.
 #[derive(Debug, Default)]
 struct Acknowledged {
+    /// Number of finished steps. The first one opens the store, and each of the others is a proposal.
+    steps: u64,
     stored: BTreeSet<u64>,
     done: BTreeSet<u64>,
     /// Requests whose completion was proposed, with or without a reply.
@@ -25,29 +27,40 @@ struct Acknowledged {
 
 const REQUESTS: u64 = 14;
 
-/// Proposes until everything is done or the store fails.
-async fn run(node: &mut SingleNode, acknowledged: &mut Acknowledged) {
+/// Opens a store and proposes until everything is done. Calls `before_step` with each step's index.
+/// Returns `None` if the store fails.
+async fn run(
+    disk: &SimulatedDisk,
+    writer: DiskWriter,
+    acknowledged: &mut Acknowledged,
+    before_step: impl Fn(u64),
+) -> Option<SingleNode> {
+    before_step(0);
+    let mut node = SingleNode::on(disk, writer).await.ok()?;
+    acknowledged.steps += 1;
+    let mut propose = async |command| {
+        before_step(acknowledged.steps);
+        assert_eq!(node.store.propose(command, WAIT).await.ok()?, Reply::Done);
+        acknowledged.steps += 1;
+        Some(())
+    };
     for number in 1..=REQUESTS {
-        if node.store.propose(enqueue(number, "f"), WAIT).await != Ok(Reply::Done) {
-            return;
-        }
+        propose(enqueue(number, "f")).await?;
         acknowledged.stored.insert(number);
-        if number == REQUESTS / 2 && node.store.propose(budget("f", 2), WAIT).await.is_err() {
-            return;
+        if number == REQUESTS / 2 {
+            propose(budget("f", 2)).await?;
         }
     }
     for _ in 0..REQUESTS / 3 {
-        let Ok(Some(effect)) = tokio::time::timeout(WAIT, node.effects.recv()).await else { return };
-        let crate::Effect::Deliver(delivery) = effect else { return };
+        let effect = tokio::time::timeout(WAIT, node.effects.recv()).await.ok()??;
+        let crate::Effect::Deliver(delivery) = effect else { return None };
         let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
         let number = u128::from_be_bytes(id.0) as u64;
         acknowledged.perhaps_done.insert(number);
-        let complete = Command::Complete { id, attempt, end: AttemptEnd::Status(200) };
-        if node.store.propose(complete, WAIT).await != Ok(Reply::Done) {
-            return;
-        }
+        propose(Command::Complete { id, attempt, end: AttemptEnd::Status(200) }).await?;
         acknowledged.done.insert(number);
     }
+    Some(node)
 }
 
 async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str) {
@@ -80,54 +93,50 @@ async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str)
 
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_at_any_sync() {
-    let steps = lose_power_at_every_sync(DiskWriter::Inline).await;
-    assert!(steps as u64 >= REQUESTS + REQUESTS / 3, "each step was the last of some run: {steps}");
+    lose_power_at_every_sync(DiskWriter::Inline).await;
 }
 
-/// Thread scheduling decides how writes are batched here, so the number of syncs varies between runs.
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_at_any_sync_of_a_thread() {
-    let steps = lose_power_at_every_sync(DiskWriter::Thread).await;
-    assert!(steps as u64 >= REQUESTS / 2, "{steps}");
+    lose_power_at_every_sync(DiskWriter::Thread).await;
 }
 
-/// Returns the number of distinct steps after which the power was cut.
-async fn lose_power_at_every_sync(writer: DiskWriter) -> usize {
-    let whole = SimulatedDisk::default();
-    let mut acknowledged = Acknowledged::default();
-    let mut node = SingleNode::on(&whole, writer.clone()).await.unwrap();
-    run(&mut node, &mut acknowledged).await;
+/// Counts syncs from the start of each step, because timers and batching make their number vary between runs.
+async fn lose_power_at_every_sync(writer: DiskWriter) {
+    let mut whole = Acknowledged::default();
+    let node = run(&SimulatedDisk::default(), writer.clone(), &mut whole, |_| {}).await;
+    let node = node.expect("the script runs to its end while there is power");
     let copied = node.store.state().unwrap().value(StateTable::Requests, &id(REQUESTS / 3 + 1).0).unwrap();
     assert!(copied.is_some() && node.store.first_log() > 0, "entries of queued requests are purged on the way");
-    assert_eq!(acknowledged.done.len() as u64, REQUESTS / 3, "the script runs to its end while there is power");
-    let syncs = whole.syncs();
-    let mut steps = BTreeSet::new();
-    for sync in 1..=syncs {
-        let disk = SimulatedDisk::default();
-        disk.fail_at(sync);
-        let mut acknowledged = Acknowledged::default();
-        if let Ok(mut node) = SingleNode::on(&disk, writer.clone()).await {
-            run(&mut node, &mut acknowledged).await;
-        }
-        steps.insert((acknowledged.stored.len(), acknowledged.done.len()));
-        let parts = [
-            SurvivingWrites::Some(0),
-            SurvivingWrites::Some(1),
-            SurvivingWrites::Some(2),
-            SurvivingWrites::Torn(Half::First),
-            SurvivingWrites::Torn(Half::Second),
-        ];
-        for surviving in [SurvivingWrites::Nothing, SurvivingWrites::Everything].into_iter().chain(parts) {
-            let found = disk.after_power_failure(surviving);
-            check(
-                &found,
-                &acknowledged,
-                &format!("power lost at sync {sync} of {syncs}, {surviving:?} of the rest written"),
-            )
-            .await;
+    for step in 0..whole.steps {
+        for sync in 1.. {
+            let disk = SimulatedDisk::default();
+            let mut acknowledged = Acknowledged::default();
+            let cut_power = |next| {
+                if next == step {
+                    disk.fail_at(sync);
+                }
+            };
+            run(&disk, writer.clone(), &mut acknowledged, cut_power).await;
+            assert!(acknowledged.steps >= step, "step {} failed while there was power", acknowledged.steps);
+            for surviving in [
+                SurvivingWrites::Nothing,
+                SurvivingWrites::Everything,
+                SurvivingWrites::Some(0),
+                SurvivingWrites::Some(1),
+                SurvivingWrites::Some(2),
+                SurvivingWrites::Torn(Half::First),
+                SurvivingWrites::Torn(Half::Second),
+            ] {
+                let context = format!("power lost at sync {sync} of step {step}, {surviving:?} of the rest written");
+                check(&disk.after_power_failure(surviving), &acknowledged, &context).await;
+            }
+            if acknowledged.steps > step {
+                assert!(sync > 1, "step {step} was acknowledged without a sync");
+                break;
+            }
         }
     }
-    steps.len()
 }
 
 #[tokio::test]

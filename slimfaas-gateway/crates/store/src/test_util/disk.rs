@@ -96,11 +96,6 @@ impl SimulatedDisk {
         state.fails_at = Some(state.syncs + sync);
     }
 
-    /// Returns the number of syncs so far.
-    pub fn syncs(&self) -> u64 {
-        self.0.lock().syncs
-    }
-
     /// Returns the state's file.
     pub fn database(&self) -> SimulatedFile {
         SimulatedFile { disk: self.clone(), number: 0 }

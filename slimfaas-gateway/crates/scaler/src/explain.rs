@@ -318,7 +318,7 @@ impl ExplainInput<'_> {
             Reason::AnyCalled => "Up because some function was called, and it wakes with any.".to_owned(),
             Reason::NeverCalled => "Up because it has not been called yet.".to_owned(),
             Reason::ExpectedCall => "Up because a request usually comes at this time.".to_owned(),
-            Reason::FoundRunning => "Was up when this gateway started; no request since then.".to_owned(),
+            Reason::FoundRunning => "Was up when this gateway discovered it; no request since then.".to_owned(),
             reason => format!("Up: {}.", because(reason, self.spec)),
         };
         let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
@@ -445,7 +445,7 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::DependentCalled(function) => format!("{function} depends on it and was called"),
         Reason::AnyCalled => "it wakes with any function".to_owned(),
         Reason::NeverCalled => "it has not been called yet".to_owned(),
-        Reason::FoundRunning => "it was up when this gateway started".to_owned(),
+        Reason::FoundRunning => "it was up when this gateway discovered it".to_owned(),
         Reason::Idle => "it is not in use".to_owned(),
         Reason::RecentStart => "it was woken or scaled up recently".to_owned(),
         Reason::ReplicasMin if spec.minimums().any(|(idle, _)| idle != spec.replicas_min) => {

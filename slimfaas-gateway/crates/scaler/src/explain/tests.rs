@@ -115,7 +115,7 @@ fn says_why_it_is_up() {
         (Reason::NeverCalled, "Up because it has not been called yet. Sleeps in 1 min unless called."),
         (
             Reason::FoundRunning,
-            "Was up when this gateway started; no request since then. Sleeps in 1 min unless called.",
+            "Was up when this gateway discovered it; no request since then. Sleeps in 1 min unless called.",
         ),
     ] {
         check((1, 1), &decision(1, reason, Some(60)), |_| {}, (Awake, text));
